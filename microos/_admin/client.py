@@ -27,7 +27,7 @@ import msgspec
 
 from microos._admin.frames import (
     CONNECTION_ID,
-    SILENCE,
+    HEARTBEAT_TIMEOUT,
     ControlMessage,
     MessageAssembler,
     decode_value,
@@ -60,13 +60,13 @@ from microos.rpc.messages import (
 )
 
 if TYPE_CHECKING:
-    from microos._admin.tls_socket import SealedSocket
+    from microos._admin.tls_socket import TlsSocket
 
-GRACE = 1.0
+TIMEOUT_GRACE = 1.0
 """Extra time that the client waits, so that the more precise error of the node arrives [s]."""
 
 
-class Client(AbstractContextManager["Client"]):
+class ControlClient(AbstractContextManager["Client"]):
     """One connection to one node. A context manager."""
 
     def __init__(
@@ -103,11 +103,11 @@ class Client(AbstractContextManager["Client"]):
         self._reader = FrameReader()
         self._assembler = MessageAssembler()
         self._head: bytes | None = b""
-        plain = _connected(address, cluster, timeout, has_secret=secret is not None)
-        self._socket: socket.socket | SealedSocket = plain
+        plain = _connect(address, cluster, timeout, has_secret=secret is not None)
+        self._socket: socket.socket | TlsSocket = plain
         if secret is not None and plain.family != socket.AF_UNIX:
             try:
-                self._socket = _sealed(plain, address, cluster, secret)
+                self._socket = _start_tls(plain, address, cluster, secret)
             except MicroosError:
                 plain.close()
                 raise
@@ -128,15 +128,15 @@ class Client(AbstractContextManager["Client"]):
             MicroosError: The error that the node raised.
         """
         request = self._start(operation, arguments)
-        deadline = time.monotonic() + self.timeout + GRACE
+        deadline = time.monotonic() + self.timeout + TIMEOUT_GRACE
         while (response := self._response(operation, request, deadline)).metadata:
             if response.body:
                 break
         return decode_value(response.body)
 
-    def stream(self, operation: str, /, **arguments: Any) -> Stream:
+    def stream(self, operation: str, /, **arguments: Any) -> ControlStream:
         """Start an admin operation that streams its results."""
-        return Stream(self, operation, self._start(operation, arguments))
+        return ControlStream(self, operation, self._start(operation, arguments))
 
     def _start(self, operation: str, arguments: dict[str, Any]) -> int:
         self._last_id += 1
@@ -208,13 +208,13 @@ class Client(AbstractContextManager["Client"]):
                 data = data[wire.PREFACE_SIZE :]
         for channel, body in self._reader.feed(data):
             if channel is Channel.LINK:
-                raise _refused(self.address, body)
+                raise _rejection_error(self.address, body)
             if channel is Channel.CONTROL:
                 self._replies.extend(self._assembler.feed(body))
 
     def _pending_error(self) -> MicroosError | None:
         try:
-            reply = self._next_reply(time.monotonic() + GRACE)
+            reply = self._next_reply(time.monotonic() + TIMEOUT_GRACE)
         except MicroosError as error:
             return error
         return frame_to_error(reply) if isinstance(reply, FailureFrame) else None
@@ -226,15 +226,15 @@ class Client(AbstractContextManager["Client"]):
         )
 
 
-class Stream(AbstractContextManager["Stream"], Iterator[Any]):
+class ControlStream(AbstractContextManager["Stream"], Iterator[Any]):
     """The values of a running request: a context manager and an iterator."""
 
-    def __init__(self, client: Client, operation: str, request: int) -> None:
+    def __init__(self, client: ControlClient, operation: str, request: int) -> None:
         self._client = client
         self._operation = operation
         self._request = request
         self._over = False
-        self.silence_max = SILENCE
+        self.silence_max = HEARTBEAT_TIMEOUT
         """Time without any message after which the node is given up [s]."""
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
@@ -279,18 +279,18 @@ class Stream(AbstractContextManager["Stream"], Iterator[Any]):
             pass
 
 
-def _connected(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:
+def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:
     """Return a socket connected to the node, through its Unix socket if possible.
 
     With a secret, HOST:PORT always uses TCP, so that the secret is checked.
     """
     if "/" in address:
         path = Path(address)
-        return _connected_locally(path / NAME if path.is_dir() else path, timeout)
+        return _connect_locally(path / NAME if path.is_dir() else path, timeout)
     if not (address and has_secret):
         for path in sockets(cluster, address):
             with suppress(UnavailableError):
-                return _connected_locally(path, timeout)
+                return _connect_locally(path, timeout)
     address = address or DEFAULT_NODE
     try:
         parsed = parse_address(address)
@@ -308,7 +308,7 @@ def _connected(address: str, cluster: str, timeout: float, *, has_secret: bool) 
         ) from error
 
 
-def _connected_locally(path: Path, timeout: float) -> socket.socket:
+def _connect_locally(path: Path, timeout: float) -> socket.socket:
     connected = socket.socket(socket.AF_UNIX)
     try:
         connected.settimeout(timeout)
@@ -322,14 +322,14 @@ def _connected_locally(path: Path, timeout: float) -> socket.socket:
         ) from error
 
 
-def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> SealedSocket:
+def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) -> TlsSocket:
     """Return the socket with TLS, after verifying that the node knows the secret."""
     # Imported here because OpenSSL takes long to import and only a secret needs it.
-    from microos._admin.tls_socket import SealedSocket
+    from microos._admin.tls_socket import TlsSocket
     from microos._security.keyring import DecryptionError
 
     try:
-        return SealedSocket(plain, cluster=cluster, secret=secret)
+        return TlsSocket(plain, cluster=cluster, secret=secret)
     except DecryptionError as error:
         raise UnauthorizedError(
             f"the node at {address} does not belong to cluster {cluster!r} or has another secret; "
@@ -345,7 +345,7 @@ def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> Se
         raise SettingsError([f"secret: {error}"]) from error
 
 
-def _refused(address: str, body: bytes) -> MicroosError:
+def _rejection_error(address: str, body: bytes) -> MicroosError:
     """Return the error for a refused connection: `[kind, reason]` on the link channel."""
     try:
         _, reason = msgspec.msgpack.decode(body, type=tuple[int, str])

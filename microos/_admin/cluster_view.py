@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct, field
 
 if TYPE_CHECKING:
-    from microos._admin.registry import Caller
+    from microos._admin.registry import AdminCaller
     from microos._node.node import Node
     from microos.discovery._discovery import Instance
     from microos.gossip.members import GossipMember
@@ -110,7 +110,7 @@ class _TrafficCache:
         self._lock = trio.Lock()
         self._summaries: dict[int, tuple[float, TrafficSummary]] = {}
 
-    async def get(self, view: ClusterView, caller: Caller) -> TrafficSummary:
+    async def get(self, view: ClusterView, caller: AdminCaller) -> TrafficSummary:
         from trio import to_thread
 
         async with self._lock:
@@ -153,7 +153,7 @@ class ClusterView:
                 self.served.setdefault(instance.name, []).append(instance)
 
     @classmethod
-    async def with_traffic(cls, caller: Caller, period: int) -> ClusterView:
+    async def with_traffic(cls, caller: AdminCaller, period: int) -> ClusterView:
         """Return a view with `traffic`, and tell the caller which nodes didn't report."""
         view = cls(caller.node, period)
         cache = _caches.get(view.node) or _caches.setdefault(view.node, _TrafficCache())
@@ -173,7 +173,9 @@ class ClusterView:
     def health(self, service: str) -> HealthLevel:
         """Return the health of a service, judged by its instances and its error rate."""
         failing = self.traffic.failing.get(service)
-        return worst([health_of(self.services[service]), severity(failing) if failing else "ok"])
+        return worst_level(
+            [health_of(self.services[service]), severity(failing) if failing else "ok"]
+        )
 
 
 def current_members(node: Node) -> list[GossipMember]:
@@ -199,7 +201,7 @@ def severity(failing: CallStatistics) -> HealthLevel:
     return "error" if failing.count >= MIN_CALLS else "warn"
 
 
-def worst(levels: Iterable[HealthLevel]) -> HealthLevel:
+def worst_level(levels: Iterable[HealthLevel]) -> HealthLevel:
     return max(levels, key=("ok", "warn", "error").index, default="ok")
 
 
@@ -207,6 +209,6 @@ def milliseconds(seconds: float) -> int:
     return int(1000 * seconds)
 
 
-def doubled(points: Sequence[float]) -> list[float]:
+def repeat_points(points: Sequence[float]) -> list[float]:
     """Return the 60 points of a chart from the 30 that a node keeps for each period."""
     return [point for point in points for _ in range(2)]

@@ -42,7 +42,7 @@ from microos.rpc.messages import (
 HEARTBEAT_INTERVAL = 1.0
 """Seconds between the heartbeats of a stream."""
 
-SILENCE = 5.0
+HEARTBEAT_TIMEOUT = 5.0
 """Seconds without any frame after which the client gives up a stream."""
 
 CONNECTION_ID = (1 << 63) - 1

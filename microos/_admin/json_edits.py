@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from microos._admin.output import json_text, plain
+from microos._admin.output import json_text, to_jsonable
 from microos.errors import UnauthorizedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
 
 
-async def as_stored(node: Node, path: str, edited: Any) -> Any:
+async def restore_stored_types(node: Node, path: str, edited: Any) -> Any:
     """Return the submitted value, with its unedited parts in the form in which they are stored.
 
     An editor submits the JSON that it was shown, in which bytes and decimals are strings and NaN is
@@ -39,7 +39,7 @@ def _with_unedited(stored: Any, edited: Any) -> Any:
     if _as_json(stored) == _as_json(edited):
         return stored
     if isinstance(stored, dict) and isinstance(edited, dict):
-        keys = {shown: key for key in stored for shown in plain({key: None})}
+        keys = {shown: key for key in stored for shown in to_jsonable({key: None})}
         return {
             keys.get(shown, shown): _with_unedited(stored[keys[shown]], item)
             if shown in keys
@@ -56,4 +56,4 @@ def _with_unedited(stored: Any, edited: Any) -> Any:
 
 def _as_json(value: Any) -> str:
     # Compare the encodings, because `==` ignores the order of keys and equates 1 with true.
-    return json_text(plain(value))
+    return json_text(to_jsonable(value))

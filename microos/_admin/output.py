@@ -3,7 +3,7 @@
 The `show` argument of `@operation` is a format string, which receives the fields of the result and
 the arguments, or a `Renderer`. Renderers are pure functions: they see the result as decoded JSON
 and describe the output, which the command line then prints. With `--json` it prints the result
-itself, and only the `Notice` parts of the description.
+itself, and only the `StderrNotice` parts of the description.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Result = TypeVar("Result", bound=msgspec.Struct)
 Cell = Callable[[Any], object]
 
 
-class Notice(NamedTuple):
+class StderrNotice(NamedTuple):
     """A line for standard error."""
 
     text: str
@@ -35,7 +35,7 @@ class TextTable:
         ]
 
 
-Output = Iterable[str | bytes | TextTable | Notice]
+Output = Iterable[str | bytes | TextTable | StderrNotice]
 """Control characters in strings are escaped. Bytes are JSON, which is printed unchanged."""
 
 Renderer = Callable[[Any, Mapping[str, Any]], Output]
@@ -56,7 +56,7 @@ def properties(values: Mapping[str, Any]) -> TextTable:
     return TextTable(({"name": name, "value": values[name]} for name in values), "name value")
 
 
-def by_shape(result: Any, _: Mapping[str, Any]) -> Output:
+def render_by_shape(result: Any, _: Mapping[str, Any]) -> Output:
     """The default renderer: tables for a struct or a list of structs, and otherwise JSON."""
     if isinstance(result, dict):
         return [properties(result)] if result else []
@@ -70,10 +70,10 @@ def value_only(result: Any, _: Mapping[str, Any]) -> Output:
     return [] if result is None else [msgspec.json.encode(result["value"])]
 
 
-def missing(nodes: Iterable[str]) -> Iterator[Notice]:
+def missing_notice(nodes: Iterable[str]) -> Iterator[StderrNotice]:
     """Name the nodes that didn't respond, if there are any."""
     if nodes:
-        yield Notice(f"no answer from {', '.join(nodes)}")
+        yield StderrNotice(f"no answer from {', '.join(nodes)}")
 
 
 def json_text(value: Any) -> str:
@@ -84,7 +84,7 @@ def local_time(unix_time: float, layout: str = "%Y-%m-%d %H:%M:%S") -> str:
     return time.strftime(layout, time.localtime(unix_time))
 
 
-def time_in(field: str, layout: str = "%Y-%m-%d %H:%M:%S") -> Cell:
+def time_cell(field: str, layout: str = "%Y-%m-%d %H:%M:%S") -> Cell:
     """Return a cell that shows the Unix time in a field as local time."""
     return lambda row: local_time(row[field], layout)
 
@@ -95,7 +95,7 @@ def project(result: type[Result], source: object, **given: Any) -> Result:
     return result(**copied, **given)
 
 
-def plain(value: Any) -> Any:
+def to_jsonable(value: Any) -> Any:
     """Return a value as JSON can represent it: keys, bytes (base64) and times become strings."""
     try:
         return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
@@ -106,8 +106,8 @@ def plain(value: Any) -> Any:
         if isinstance(value, msgspec.msgpack.Ext):
             value = [value.code, value.data]
         if isinstance(value, Mapping):
-            return {_plain_key(key): plain(part) for key, part in value.items()}
-        return [plain(part) for part in value]
+            return {_json_key(key): to_jsonable(part) for key, part in value.items()}
+        return [to_jsonable(part) for part in value]
 
 
 def _read_only_mapping(value: Any) -> Any:
@@ -116,6 +116,6 @@ def _read_only_mapping(value: Any) -> Any:
     return dict(value)
 
 
-def _plain_key(key: Any) -> str:
-    converted = plain(key)
+def _json_key(key: Any) -> str:
+    converted = to_jsonable(key)
     return converted if isinstance(converted, str) else json_text(converted)

@@ -20,7 +20,7 @@ WAIT_MAX = 1e9
 
 
 @dataclass(frozen=True)
-class Cli:
+class CliSyntax:
     """Annotates a parameter whose type alone doesn't determine its syntax on the command line."""
 
     flag: str = ""
@@ -73,25 +73,27 @@ def parse_time(text: str) -> float:
             ) from None
 
 
-HIDDEN = Cli(hidden=True)
-DURATION = Cli(metavar="DURATION", parse=parse_duration)
+HIDDEN = CliSyntax(hidden=True)
+DURATION = CliSyntax(metavar="DURATION", parse=parse_duration)
 
 Json = Any
 """An application value. The command line parses it as JSON, or with `--text` takes it literally."""
 Ttl = Annotated[float, Meta(gt=0.0, le=WAIT_MAX)]
-UnixTime = Annotated[float, Cli(metavar="TIME", parse=parse_time)]
-Version = Annotated[int, Meta(ge=0, le=(1 << 63) - 1), Cli(metavar="VERSION")]
+UnixTime = Annotated[float, CliSyntax(metavar="TIME", parse=parse_time)]
+Version = Annotated[int, Meta(ge=0, le=(1 << 63) - 1), CliSyntax(metavar="VERSION")]
 AuditLimit = Annotated[int, Meta(ge=1, le=1000)]
 """The reasons of this many audit records still fit into one response."""
 ServiceName = Annotated[
-    str, Meta(max_length=limits.SERVICE_NAME_LENGTH), Cli(metavar="SERVICE", complete="services")
+    str,
+    Meta(max_length=limits.SERVICE_NAME_LENGTH),
+    CliSyntax(metavar="SERVICE", complete="services"),
 ]
 EndpointName = Annotated[
     str,
     Meta(max_length=limits.ENDPOINT_LENGTH),
-    Cli(metavar="SERVICE.FUNCTION", parse=parse_endpoint, complete="endpoints"),
+    CliSyntax(metavar="SERVICE.FUNCTION", parse=parse_endpoint, complete="endpoints"),
 ]
 MemberName = Annotated[
-    str, Meta(min_length=1, max_length=limits.NAME_LENGTH), Cli(complete="members")
+    str, Meta(min_length=1, max_length=limits.NAME_LENGTH), CliSyntax(complete="members")
 ]
 """The name or id of a node."""

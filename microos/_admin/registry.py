@@ -13,7 +13,7 @@ An async generator declares a stream. The first parameter receives the node, and
 `timeout` (in seconds) and `caller` are injected rather than sent by the client.
 
 The command line imports every module of `operations/`, so these modules must not import trio. They
-import the types of a node's features under `if TYPE_CHECKING:`, and `Operation.result` runs those
+import the types of a node's features under `if TYPE_CHECKING:`, and `AdminOperation.result` runs those
 imports when a schema needs them. The types of parameters must be imported normally.
 """
 
@@ -49,7 +49,7 @@ REQUIRED = inspect.Parameter.empty
 GROUPS: dict[str, str] = {}
 """The help of each command group, by name."""
 
-_operations: dict[str, Operation] = {}
+_operations: dict[str, AdminOperation] = {}
 
 
 class OperationParameter(NamedTuple):
@@ -64,7 +64,7 @@ class OperationParameter(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Operation:
+class AdminOperation:
     """An admin operation. All fields but `function` are arguments of `@operation`."""
 
     function: Callable[..., Any]
@@ -153,7 +153,7 @@ class Operation:
     def required_scope(self, arguments: Arguments) -> str:
         return self.scope_for(arguments) if self.scope_for else self.scope
 
-    async def invoke(self, caller: Caller, arguments: Arguments) -> Any:
+    async def invoke(self, caller: AdminCaller, arguments: Arguments) -> Any:
         """Authorize a request, validate its arguments, and run the operation for its account.
 
         Returns:
@@ -202,7 +202,7 @@ class Operation:
 
 
 @dataclass
-class Caller:
+class AdminCaller:
     """The origin of one request. A transport with other credentials overrides `authorize`."""
 
     node: Node
@@ -233,7 +233,7 @@ class Caller:
         if self.started is not None:
             await self.started()
 
-    async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
+    async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Identity | None:
         """Return the account that the token names, or raise UnauthorizedError."""
         access = self.access
         scope = "" if operation.anonymous else operation.required_scope(arguments)
@@ -247,12 +247,12 @@ class Caller:
 
 
 def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], Function]:
-    """Register a function as an admin operation. The options are the fields of `Operation`."""
+    """Register a function as an admin operation. The options are the fields of `AdminOperation`."""
 
     def register(function: Function) -> Function:
         if name in _operations:
             raise ValueError(f"the admin operation {name!r} is declared twice; rename one of them")
-        _operations[name] = Operation(function, name, scope, **{"resource": name, **options})
+        _operations[name] = AdminOperation(function, name, scope, **{"resource": name, **options})
         return function
 
     return register
@@ -264,14 +264,14 @@ def view(name: str, http: str, **options: Any) -> Callable[[Function], Function]
 
 
 @cache
-def operations() -> Mapping[str, Operation]:
+def operations() -> Mapping[str, AdminOperation]:
     """Return all operations by name. The first call imports the modules that declare them."""
     for path in sorted(Path(__file__).with_name("operations").glob("[!_]*.py")):
         import_module(f"{__package__}.operations.{path.stem}")
     return _operations
 
 
-async def _forward(items: Any, caller: Caller) -> None:
+async def _forward(items: Any, caller: AdminCaller) -> None:
     """Pass the items of an async generator to the caller."""
     assert caller.send is not None, "this transport doesn't support streams"
     async for item in items:

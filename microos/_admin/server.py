@@ -25,8 +25,8 @@ from microos._admin.frames import (
     encode_body,
     pack_message,
 )
-from microos._admin.output import plain
-from microos._admin.registry import Arguments, Caller, Operation, operations
+from microos._admin.output import to_jsonable
+from microos._admin.registry import AdminCaller, AdminOperation, Arguments, operations
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._net import network
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 REQUESTS_MAX = 32
 """The limit of concurrent requests per connection. Further requests are rejected."""
 
-IDLE = 60.0
+IDLE_TIMEOUT = 60.0
 """Seconds after which a connection without running requests is closed."""
 
 WRITE_TIMEOUT = 10.0
@@ -58,9 +58,9 @@ WRITE_TIMEOUT = 10.0
 
 @dataclass
 class _RunningRequest:
-    operation: Operation
+    operation: AdminOperation
     arguments: Arguments
-    caller: Caller
+    caller: AdminCaller
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     denial: UnauthorizedError | None = None
     """Why the account may no longer run this stream."""
@@ -81,7 +81,7 @@ class ControlConnection:
         self._stream = stream
         self._node = node
         self._clock = clock
-        self._new_caller = partial(Caller, node, clock, access, upload=bytearray())
+        self._new_caller = partial(AdminCaller, node, clock, access, upload=bytearray())
         self._running: dict[int, _RunningRequest] = {}
         self._writing = trio.Lock()
 
@@ -109,7 +109,7 @@ class ControlConnection:
         """Return the next bytes, or none if the connection is closed or idle."""
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
-                with self._clock.timeout_at(self._clock.now() + IDLE):
+                with self._clock.timeout_at(self._clock.now() + IDLE_TIMEOUT):
                     return await self._stream.receive_some(limits.RPC_CHUNK)
                 if not self._running:
                     break
@@ -202,8 +202,8 @@ class ControlConnection:
                     stream.cancel()
 
 
-def _encode(operation: Operation, result: Any) -> bytes:
+def _encode(operation: AdminOperation, result: Any) -> bytes:
     try:
-        return encode_body(result if operation.binary else plain(result), "response")
+        return encode_body(result if operation.binary else to_jsonable(result), "response")
     except (TypeError, RecursionError) as error:
         raise RejectedError(f"{operation.name}: the result can't be sent: {error}") from error

@@ -18,7 +18,7 @@ from microos._security.keyring import Keyring, parse_keys
 from microos.errors import RemoteProtocolError
 
 
-class SealedSocket:
+class TlsSocket:
     """A TLS connection to a node whose certificate was verified.
 
     Args:

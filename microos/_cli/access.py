@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from microos._cli.derived import custom
-from microos._cli.target import Target, click, read_hidden
+from microos._cli.target import CommandTarget, click, prompt_secret
 from microos.errors import RejectedError
 
 
@@ -14,25 +14,25 @@ from microos.errors import RejectedError
 @click.option(
     "--no-secret", is_flag=True, help="A program that cannot keep a secret, such as a web page."
 )
-def create_account(target: Target, user: bool, no_secret: bool, **account: Any) -> None:
+def create_account(target: CommandTarget, user: bool, no_secret: bool, **account: Any) -> None:
     if user and no_secret:
         raise click.UsageError("--user and --no-secret exclude each other; give one of them")
-    secret = read_hidden("Password", is_new=True) if user else "" if no_secret else None
+    secret = prompt_secret("Password", is_new=True) if user else "" if no_secret else None
     target.run("account.create", secret=secret, user=user, **account)
 
 
 @custom("account update")
 @click.option("--secret", is_flag=True, help="Ask for a new password or secret.")
-def update_account(target: Target, name: str, secret: bool, **changes: Any) -> None:
+def update_account(target: CommandTarget, name: str, secret: bool, **changes: Any) -> None:
     if secret:
-        changes["secret"] = read_hidden("New secret", is_new=True)
+        changes["secret"] = prompt_secret("New secret", is_new=True)
     elif not any(changes.values()):
         raise click.UsageError("nothing to change; see `microos account update --help`")
     target.run("account.update", name=name, **changes)
 
 
 @custom("account recover")
-def recover_account(target: Target, name: str) -> None:
+def recover_account(target: CommandTarget, name: str) -> None:
     from microos.auth._passwords import proof_of  # Only this command needs it.
 
     keyring = target.keyring()
@@ -46,20 +46,20 @@ def recover_account(target: Target, name: str) -> None:
 
 @custom("policy mode")
 @click.option("--yes", is_flag=True, help="Enforce the rules, whatever they would refuse.")
-def set_policy_mode(target: Target, mode: str, yes: bool) -> None:
+def set_policy_mode(target: CommandTarget, mode: str, yes: bool) -> None:
     if mode == "enforce" and not yes:
         _check_denials(target)
     target.run("policy.mode", mode=mode)
 
 
-def _check_denials(target: Target) -> None:
+def _check_denials(target: CommandTarget) -> None:
     """Raise UsageError if enforcing the rules may deny something that applications need."""
-    if target.ask("policy.list")["mode"] == "off":
+    if target.call("policy.list")["mode"] == "off":
         raise click.UsageError(
             "the rules are off, so it is unknown what they would refuse; use `microos policy mode "
             "permissive` for a while, or pass --yes"
         )
-    report = target.ask("policy.denials")
+    report = target.call("policy.denials")
     denials = [each for each in report["refusals"] if not each["enforced"]]
     if denials:
         target._replace(as_json=False).render(

@@ -9,7 +9,7 @@ from typing import Any
 
 from microos._base.limits import MIB
 from microos._cli.derived import custom
-from microos._cli.target import Target, click
+from microos._cli.target import CommandTarget, click
 from microos.errors import StorageError
 
 RESTORE_TIMEOUT = 30.0
@@ -18,11 +18,11 @@ RESTORE_TIMEOUT = 30.0
 
 @custom("backup")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-def backup(target: Target, file: Path, **options: Any) -> None:
+def backup(target: CommandTarget, file: Path, **options: Any) -> None:
     part = file.with_name(f"{file.name}.part")
     size = 0
     try:
-        with open(part, "wb", opener=_private) as written, target.client() as client:
+        with open(part, "wb", opener=_open_private) as written, target.client() as client:
             with client.stream("backup", **options) as pieces:
                 for piece in pieces:
                     written.write(piece)
@@ -38,14 +38,14 @@ def backup(target: Target, file: Path, **options: Any) -> None:
     target.show({"file": str(file), "bytes": size}, f"{file}: {size} bytes")
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     """Open a file that only its owner can read, because it contains accounts."""
     return os.open(path, flags, 0o600)
 
 
 @custom("restore")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-def restore(target: Target, file: Path) -> None:
+def restore(target: CommandTarget, file: Path) -> None:
     data = file.read_bytes()
     with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
         for begin in range(0, max(len(data), 1), MIB):

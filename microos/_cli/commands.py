@@ -15,14 +15,14 @@ from typing import Any
 
 import msgspec
 
-from microos._admin.output import missing
+from microos._admin.output import missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
 from microos._cli import access, backup, completion, console, lock, overview, route  # noqa: F401
 from microos._cli.derived import LOCAL, CommandTable, custom, nonempty, word_type
-from microos._cli.exits import INTERRUPTED, USAGE, failed, unwritten
-from microos._cli.target import Target, click, print_data, write
+from microos._cli.exits import INTERRUPTED, USAGE, report_error, report_write_error
+from microos._cli.target import CommandTarget, click, print_json, write
 from microos._security.keyring import format_key, key_id
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
@@ -37,9 +37,9 @@ def run(arguments: Sequence[str]) -> int:
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except MicroosError as error:
-        return failed("microos", error)
+        return report_error("microos", error)
     except OSError as error:
-        return unwritten("microos", error)
+        return report_write_error("microos", error)
     return code if isinstance(code, int) else 0
 
 
@@ -82,7 +82,7 @@ def keygen(as_json: bool) -> None:
     """
     key = os.urandom(KEY_SIZE)
     if as_json:
-        print_data({"secret": format_key(key), "id": key_id(key)})
+        print_json({"secret": format_key(key), "id": key_id(key)})
     else:
         click.echo(format_key(key))
 
@@ -91,7 +91,7 @@ LOCAL.update(keygen=keygen, completion=completion.completion)
 
 
 @custom("leave")
-def leave(target: Target) -> None:
+def leave(target: CommandTarget) -> None:
     # Without --node, don't remove just any node of this user.
     with target._replace(node=target.node or DEFAULT_NODE).client() as client:
         try:
@@ -105,7 +105,7 @@ def leave(target: Target) -> None:
 
 
 @custom("doctor")
-def doctor(target: Target, level: str) -> int:
+def doctor(target: CommandTarget, level: str) -> int:
     return 1 if target.run("doctor", level=level) else 0
 
 
@@ -118,7 +118,7 @@ def doctor(target: Target, level: str) -> int:
     is_flag=True,
     help="List how the instances have changed in the last hour, the newest change first.",
 )
-def services(target: Target, service: str | None, history: bool) -> None:
+def services(target: CommandTarget, service: str | None, history: bool) -> None:
     """List all services and their endpoints, or the instances of SERVICE.
 
     Examples:
@@ -134,7 +134,7 @@ def services(target: Target, service: str | None, history: bool) -> None:
 
 @custom("db list")
 @click.argument("database", default="", shell_complete=completion.databases)
-def db_list(target: Target, database: str) -> None:
+def db_list(target: CommandTarget, database: str) -> None:
     """List all databases with the nodes that serve them, or the tables of DATABASE."""
     if database:
         target.run("db.tables", database=database)
@@ -145,7 +145,7 @@ def db_list(target: Target, database: str) -> None:
 @custom("metrics")
 @click.argument("name", required=False, shell_complete=completion.metrics)
 @click.argument("labels", metavar="[LABEL=VALUE]...", type=word_type(parse_label), nargs=-1)
-def metrics(target: Target, name: str | None, labels: Sequence[tuple[str, str]]) -> None:
+def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str, str]]) -> None:
     """Print the metric NAME, summed over all nodes, or list the metrics that the node has.
 
     For a histogram this is the number of its values. The quantiles follow: half of the values are
@@ -164,8 +164,8 @@ def metrics(target: Target, name: str | None, labels: Sequence[tuple[str, str]])
 
 @custom("config get")
 @click.option("--reveal", is_flag=True, help="Print secrets in clear; needs the cluster secret.")
-def config_get(target: Target, path: str, reveal: bool, **options: Any) -> None:
-    state = target.ask("config.get", path=path, sealed=reveal, **options)
+def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
+    state = target.call("config.get", path=path, sealed=reveal, **options)
     if reveal:
         from microos.config._secrets import opener, resolve  # Only this option needs them.
 
@@ -181,7 +181,7 @@ def config_get(target: Target, path: str, reveal: bool, **options: Any) -> None:
     show_default=True,
     help="Print at most this many.",
 )
-def event_search(target: Target, limit: int, **query: Any) -> None:
+def event_search(target: CommandTarget, limit: int, **query: Any) -> None:
     with (
         target.client() as client,
         client.stream("event.search", limit=limit + 1, **query) as events,
@@ -193,18 +193,18 @@ def event_search(target: Target, limit: int, **query: Any) -> None:
 
 
 @custom("traces")
-def traces(target: Target, **query: Any) -> None:
+def traces(target: CommandTarget, **query: Any) -> None:
     if target.as_json:
-        matches = target.ask("traces", **query)
-        print_data(matches["traces"])
-        write(missing(matches["missing"]))
+        matches = target.call("traces", **query)
+        print_json(matches["traces"])
+        write(missing_notice(matches["missing"]))
     else:
         target.run("traces", **query)
 
 
 @custom("logs")
 @click.option("--follow", is_flag=True, help="Print new lines every second, until Ctrl-C.")
-def logs(target: Target, follow: bool, **query: Any) -> None:
+def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     # Imported here because other commands would start more slowly.
     from microos.log._recent import Line, format_line
 
@@ -212,7 +212,7 @@ def logs(target: Target, follow: bool, **query: Any) -> None:
     silent: list[str] = []
     while True:
         try:
-            page = target.ask("logs", **query, after=after)
+            page = target.call("logs", **query, after=after)
         except UnavailableError as error:
             if not (follow and after):
                 raise
@@ -222,7 +222,7 @@ def logs(target: Target, follow: bool, **query: Any) -> None:
             after[line.node] = line.time
         if page["missing"] != silent:
             silent = page["missing"]
-            write(missing(silent))
+            write(missing_notice(silent))
         if not follow:
             return
         time.sleep(1.0)
@@ -230,7 +230,7 @@ def logs(target: Target, follow: bool, **query: Any) -> None:
 
 @custom("top")
 @click.option("--once", is_flag=True, help="Print the tables once.")
-def top_command(target: Target, once: bool) -> None:
+def top_command(target: CommandTarget, once: bool) -> None:
     """Watch the services, the slowest endpoints and the nodes of the cluster.
 
     The figures of calls are those of the last 10 to 20 seconds, as the callers see them. Press 1 to

@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from microos._admin.client import Client
-from microos._cli.target import Target, click, completion_script
+from microos._admin.client import ControlClient
+from microos._cli.target import CommandTarget, click, completion_script
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
@@ -23,14 +23,14 @@ LEADERS = "microos.leader"
 EVENTS = 100
 """Topics are those of the newest events, this many."""
 
-HARMLESS = re.compile(r"[\w./@][\w./@:+=,%-]*")
+SHELL_SAFE = re.compile(r"[\w./@][\w./@:+=,%-]*")
 """Names that are suggested. They come from other nodes, and bash does not quote them: it would run
 the command in `$(...)`. One that begins with a hyphen would be an option."""
 
 Complete = Callable[[click.Context, click.Parameter, str], list[str]]
 
 
-def _completer(read: Callable[[Client, dict[str, Any]], Iterable[str]]) -> Complete:
+def _completer(read: Callable[[ControlClient, dict[str, Any]], Iterable[str]]) -> Complete:
     """Return a function for `shell_complete`.
 
     Args:
@@ -39,13 +39,15 @@ def _completer(read: Callable[[Client, dict[str, Any]], Iterable[str]]) -> Compl
 
     def complete(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
         given = context.params
-        target = Target(given.get("node") or "", given.get("cluster") or "local", TIMEOUT, False)
+        target = CommandTarget(
+            given.get("node") or "", given.get("cluster") or "local", TIMEOUT, False
+        )
         try:
             with context.scope(cleanup=False), target.client() as client:
                 names = dict.fromkeys(read(client, given))
         except (MicroosError, OSError):
             return []
-        return sorted(n for n in names if n.startswith(incomplete) and HARMLESS.fullmatch(n))
+        return sorted(n for n in names if n.startswith(incomplete) and SHELL_SAFE.fullmatch(n))
 
     return complete
 
@@ -68,29 +70,29 @@ metrics = _names("metrics", "name")
 
 
 @_completer
-def endpoints(client: Client, _: dict[str, Any]) -> Iterable[str]:
+def endpoints(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
     found = client.call("services")
     return [f"{each['service']}.{name}" for each in found for name in each["endpoints"]]
 
 
 @_completer
-def topics(client: Client, _: dict[str, Any]) -> Iterable[str]:
+def topics(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
     with client.stream("event.search", limit=EVENTS, reverse=True) as events:
         return [event["topic"] for event in events]
 
 
 @_completer
-def tables(client: Client, given: dict[str, Any]) -> Iterable[str]:
+def tables(client: ControlClient, given: dict[str, Any]) -> Iterable[str]:
     return [found["table"] for found in client.call("db.tables", database=given["database"])]
 
 
 @_completer
-def locks(client: Client, _: dict[str, Any]) -> Iterable[str]:
+def locks(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
     return [each["name"] for each in client.call("locks") if each["namespace"] != LEADERS]
 
 
 @_completer
-def leaders(client: Client, _: dict[str, Any]) -> Iterable[str]:
+def leaders(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
     return [each["name"] for each in client.call("locks") if each["namespace"] == LEADERS]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from microos._base.types import Address, is_loopback, parse_address
 from microos._cli.derived import custom
-from microos._cli.target import Target, click
+from microos._cli.target import CommandTarget, click
 from microos.errors import MicroosError, RejectedError
 
 
@@ -20,8 +20,8 @@ from microos.errors import MicroosError, RejectedError
     "`microos-node --http`.",
 )
 @click.option("--api", is_flag=True, help="Print the URL of the HTTP API for programs.")
-def console(target: Target, url: str | None, api: bool) -> None:
-    found = target.ask("console")
+def console(target: CommandTarget, url: str | None, api: bool) -> None:
+    found = target.call("console")
     if not (url or found["address"]) and (other := _other_server(target)) is not None:
         raise RejectedError(
             f"this node serves no HTTP, but {other['name']!r} does; run `microos console --node "
@@ -35,17 +35,17 @@ def console(target: Target, url: str | None, api: bool) -> None:
     target.show(shown, programs if api else page)
 
 
-def _other_server(target: Target) -> dict[str, Any] | None:
+def _other_server(target: CommandTarget) -> dict[str, Any] | None:
     """Return a member that serves HTTP, or None if none is found."""
     until = time.monotonic() + target.timeout
-    members: list[dict[str, Any]] = target.ask("members")
+    members: list[dict[str, Any]] = target.call("members")
     for member in [each for each in members if each["state"] == "alive"]:
         left = until - time.monotonic()
         if left <= 0:
             break
         node = target._replace(node=member["address"], timeout=min(left, 1.0))
         with suppress(MicroosError):
-            if node.ask("console")["address"]:
+            if node.call("console")["address"]:
                 return member
     return None
 

@@ -22,7 +22,7 @@ from typing import Any
 from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._base.types import DEFAULT_NODE, Address, parse_address
-from microos._cli.exits import failed, unwritten
+from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
@@ -66,13 +66,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         given = _settings_from(options)
         settings = Settings.load(options.settings, defaults={"bind": DEFAULT_NODE}, **given)
     except MicroosError as error:
-        sys.exit(failed("microos-node", error))
+        sys.exit(report_error("microos-node", error))
     if options.print_settings:
         try:
             sys.stdout.write(settings.explain())
             sys.stdout.flush()
         except OSError as error:
-            sys.exit(unwritten("microos-node", error))
+            sys.exit(report_write_error("microos-node", error))
         return
     stdout = _start_logging(settings, options.log_file, as_json=options.json_log)
     try:
@@ -264,7 +264,7 @@ def _run(
             try:
                 external.append(Service.external(name, url, health=health))
             except ValueError as error:
-                return failed("microos-node", SettingsError([f"--service: {error}"]))
+                return report_error("microos-node", SettingsError([f"--service: {error}"]))
 
     server = None
     if http is not None:
@@ -274,9 +274,9 @@ def _run(
             server = HttpServer(http)
         except ImportError:
             fault = missing_extra("--http", "http")
-            return failed("microos-node", SettingsError([fault]))
+            return report_error("microos-node", SettingsError([fault]))
         except MicroosError as error:
-            return failed("microos-node", error)
+            return report_error("microos-node", error)
 
     def queues() -> tuple[QueueStatistics, ...]:
         log = stdout.sender
@@ -299,7 +299,7 @@ def _run(
                     except (ValueError, ImportError) as error:
                         raise SettingsError([f"--db {name}: {error}"]) from error
                 # The HTTP server outlives the handover, so that liveness probes keep passing.
-                async with _answering(server, node), trio.open_nursery() as nursery:
+                async with _serving_http(server, node), trio.open_nursery() as nursery:
                     stopping = trio.Event()
 
                     async def fail() -> None:
@@ -331,7 +331,7 @@ def _run(
     try:
         trio.run(run_node)
     except MicroosError as error:
-        return failed("microos-node", error)
+        return report_error("microos-node", error)
     if failures:
         return 1
     log_node_event(record("info", "node.left", {}))
@@ -339,7 +339,7 @@ def _run(
 
 
 @asynccontextmanager
-async def _answering(server: Any, node: Any) -> AsyncIterator[None]:
+async def _serving_http(server: Any, node: Any) -> AsyncIterator[None]:
     """Let the HTTP server, if there is one, answer while the block runs."""
     if server is None:
         yield

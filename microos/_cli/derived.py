@@ -9,7 +9,7 @@
 | `tuple`, `Mapping` | can be repeated; a mapping takes NAME=VALUE |
 | `Json` | JSON, or a string with `--text` |
 
-`Cli` annotations refine this. A command is built only when it is used, to keep the start fast.
+`CliSyntax` annotations refine this. A command is built only when it is used, to keep the start fast.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 
-from microos._admin.parameters import Cli, parse_label
-from microos._admin.registry import GROUPS, REQUIRED, Operation, OperationParameter, operations
+from microos._admin.parameters import CliSyntax, parse_label
+from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter, operations
 from microos._cli import completion
-from microos._cli.target import Seconds, Target, click, defaults, node_options, read_hidden
+from microos._cli.target import CommandTarget, Seconds, click, defaults, node_options, prompt_secret
 
-SHOWN_MAX = 60
+ECHOED_VALUE_MAX = 60
 """Error messages truncate values to this many characters."""
 
 LOCAL: dict[str, click.Command] = {}
@@ -41,7 +41,7 @@ _custom: dict[str, click.Command] = {}
 
 
 def custom(words: str) -> Callable[[Callable[..., Any]], None]:
-    """Implement a command by hand. The function receives a `Target` and may return an exit code.
+    """Implement a command by hand. The function receives a `CommandTarget` and may return an exit code.
 
     If an operation declares a command with the same words, the function inherits its help and
     receives its arguments, in addition to the click parameters that it declares itself.
@@ -78,7 +78,7 @@ class CommandTable(Mapping[str, click.Command]):
         return click.Group(name, subcommands, help=_help(GROUPS.get(words, "")))
 
 
-def _declared() -> dict[str, Operation]:
+def _declared() -> dict[str, AdminOperation]:
     return {
         each.command or name.replace(".", " ").replace("_", "-"): each
         for name, each in operations().items()
@@ -94,11 +94,13 @@ def _help(docstring: str) -> str:
     )
 
 
-def _command(name: str, operation: Operation | None, own: click.Command | None) -> click.Command:
+def _command(
+    name: str, operation: AdminOperation | None, own: click.Command | None
+) -> click.Command:
     extras = own.params if own else []
     replaced = {each.name for each in extras}
     parameters = operation.parameters.values() if operation else ()
-    syntaxes = [_Syntax(each) for each in parameters if each.name not in replaced]
+    syntaxes = [_CommandParameter(each) for each in parameters if each.name not in replaced]
     syntaxes = [each for each in syntaxes if not each.cli.hidden]
     params = [each.declare() for each in syntaxes if not each.cli.prompt] + extras
     if values := [each.metavar for each in syntaxes if each.is_json]:
@@ -109,7 +111,7 @@ def _command(name: str, operation: Operation | None, own: click.Command | None) 
         params.append(click.Option(["--yes"], is_flag=True, help=f"Confirm that {warning}."))
 
     def run(**arguments: Any) -> int | None:
-        target = Target(*map(arguments.pop, Target._fields))
+        target = CommandTarget(*map(arguments.pop, CommandTarget._fields))
         as_text = arguments.pop("as_text", False)
         for each in syntaxes:
             arguments[each.name] = each.convert(arguments.get(each.name), as_text)
@@ -135,7 +137,7 @@ def _command(name: str, operation: Operation | None, own: click.Command | None) 
     )
 
 
-class _Syntax:
+class _CommandParameter:
     """How one parameter is written on the command line."""
 
     def __init__(self, parameter: OperationParameter) -> None:
@@ -176,7 +178,7 @@ class _Syntax:
     def convert(self, given: Any, as_text: bool) -> Any:
         """Return the argument for what click has parsed."""
         if self.cli.prompt:
-            return read_hidden(self.cli.prompt)
+            return prompt_secret(self.cli.prompt)
         if given is None or given == ():
             return self._parameter.default
         if self.is_json and self._is_repeated:
@@ -202,8 +204,8 @@ class _Syntax:
         return word_type(nonempty) if bounds.get("min_length") else str
 
 
-def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], Cli]:
-    """Return a type without `Annotated` and `| None`, its constraints, and its last `Cli`."""
+def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], CliSyntax]:
+    """Return a type without `Annotated` and `| None`, its constraints, and its last `CliSyntax`."""
     if get_origin(annotation) in (Union, UnionType):
         annotation = next(each for each in get_args(annotation) if each is not NoneType)
     bare, *notes = get_args(annotation) if get_origin(annotation) is Annotated else [annotation]
@@ -213,7 +215,11 @@ def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], Cli]:
         for name in ("ge", "gt", "le", "min_length", "pattern")
         if getattr(note, name, None) is not None
     }
-    return bare, bounds, next((note for note in reversed(notes) if isinstance(note, Cli)), Cli())
+    return (
+        bare,
+        bounds,
+        next((note for note in reversed(notes) if isinstance(note, CliSyntax)), CliSyntax()),
+    )
 
 
 def word_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
@@ -256,8 +262,8 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
     try:
         return msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        if len(value) > SHOWN_MAX:
-            shown, quoted = f"{value[:SHOWN_MAX]}...", "it in double quotes"
+        if len(value) > ECHOED_VALUE_MAX:
+            shown, quoted = f"{value[:ECHOED_VALUE_MAX]}...", "it in double quotes"
         else:
             shown, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
         raise click.UsageError(

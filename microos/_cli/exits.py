@@ -38,7 +38,7 @@ CODES: tuple[tuple[type[MicroosError], int], ...] = (
 )
 
 
-def failed(program: str, error: MicroosError) -> int:
+def report_error(program: str, error: MicroosError) -> int:
     """Print an error on one line, or one line per wrong setting; return the exit code."""
     lines = error.errors if isinstance(error, SettingsError) else [" ".join(str(error).split())]
     for line in lines:
@@ -46,7 +46,7 @@ def failed(program: str, error: MicroosError) -> int:
     return next((code for kind, code in CODES if isinstance(error, kind)), 1)
 
 
-def unwritten(program: str, error: OSError) -> int:
+def report_write_error(program: str, error: OSError) -> int:
     """Return the exit code after a failed write to standard output; a closed pipe is no error."""
     _redirect_to_null(sys.stdout)
     if isinstance(error, BrokenPipeError):

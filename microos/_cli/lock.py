@@ -16,13 +16,13 @@ from contextlib import suppress
 from signal import SIGHUP, SIGINT, SIGTERM
 from typing import Any
 
-from microos._admin.client import Client, Stream
-from microos._admin.frames import HEARTBEAT_INTERVAL, SILENCE
+from microos._admin.client import ControlClient, ControlStream
+from microos._admin.frames import HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT
 from microos._admin.output import json_text, local_time
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
-from microos._cli.signals import handling
-from microos._cli.target import Seconds, Target, click, without_defaults
+from microos._cli.signals import signal_handlers
+from microos._cli.target import CommandTarget, Seconds, click, without_defaults
 from microos._telemetry.log_record import shown
 from microos.errors import LeaseLostError, MicroosError
 
@@ -39,7 +39,7 @@ command_argument = click.argument("command", nargs=-1, required=True, type=click
 
 @custom("lock")
 @command_argument
-def lock(target: Target, **arguments: Any) -> int:
+def lock(target: CommandTarget, **arguments: Any) -> int:
     with target.client() as client:
         return hold(client, as_json=target.as_json, **arguments)
 
@@ -54,7 +54,7 @@ def lock(target: Target, **arguments: Any) -> int:
     help="How long the leadership lasts if its owner stops responding. Default: the node's "
     "setting sync.ttl.",
 )
-def leader(target: Target, name: str, **arguments: Any) -> int:
+def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
     """Run COMMAND while leading the election NAME; exit with the exit code of COMMAND.
 
     The command waits until it leads, without a time limit, and prints why. Everything else is as
@@ -69,7 +69,7 @@ def leader(target: Target, name: str, **arguments: Any) -> int:
         return hold(client, name, as_json=target.as_json, elect=True, **arguments)
 
 
-def _show_wait(client: Client, name: str) -> None:
+def _show_wait(client: ControlClient, name: str) -> None:
     """Print why the node cannot lead an election at once, if there is a reason."""
     if reason := client.call("status")["reason"]:
         click.echo(f"waiting for the cluster: {reason}", err=True)
@@ -81,7 +81,12 @@ def _show_wait(client: Client, name: str) -> None:
 
 
 def hold(
-    client: Client, name: str, command: Sequence[str], *, as_json: bool = False, **options: Any
+    client: ControlClient,
+    name: str,
+    command: Sequence[str],
+    *,
+    as_json: bool = False,
+    **options: Any,
 ) -> int:
     """Acquire a lock, run the command, release the lock, and return the command's exit code.
 
@@ -97,14 +102,14 @@ def hold(
         for grant in stream:
             if ttl := options.get("ttl"):
                 # A suspended node cannot say that the lock is lost.
-                stream.silence_max = min(SILENCE, max(2 * HEARTBEAT_INTERVAL, ttl / 2))
+                stream.silence_max = min(HEARTBEAT_TIMEOUT, max(2 * HEARTBEAT_INTERVAL, ttl / 2))
             if as_json:
                 click.echo(json_text(grant), err=True)
             return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
     raise MicroosError(f"lock {name!r} was not granted: the node ended the request; try again")
 
 
-def _run(command: Sequence[str], variables: dict[str, str], stream: Stream) -> int:
+def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStream) -> int:
     process: subprocess.Popen[bytes] | None = None
     early: list[int] = []
 
@@ -118,7 +123,7 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: Stream) -> i
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
     # The handlers are installed before the command starts, because a signal in between would end
     # only this process. SIGINT isn't forwarded, since a terminal sends it to the command as well.
-    with handling({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
+    with signal_handlers({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
         try:
             process = subprocess.Popen(command, env=inherited | variables)
         except OSError as error:
@@ -142,7 +147,7 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: Stream) -> i
 
 
 def _watch(
-    stream: Stream,
+    stream: ControlStream,
     process: subprocess.Popen[bytes],
     done: threading.Event,
     lost: list[MicroosError],

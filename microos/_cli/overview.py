@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from microos._cli.derived import custom
 from microos._cli.exits import UNAVAILABLE
-from microos._cli.target import Target, click, print_data
+from microos._cli.target import CommandTarget, click, print_json
 from microos._telemetry.log_record import shown
 from microos.errors import UnauthorizedError, UnavailableError
 
@@ -22,7 +22,7 @@ microos --help    list all commands"""
 
 
 @custom("overview")
-def overview(target: Target) -> int:
+def overview(target: CommandTarget) -> int:
     """Show the state of the cluster, its most urgent problems, and what to do next.
 
     `microos` without a command does the same. If no node answers, it shows how to start one.
@@ -42,7 +42,7 @@ def overview(target: Target) -> int:
         return UNAVAILABLE
     if target.as_json:
         found = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
-        print_data({**found, "services": services, "problems": problems})
+        print_json({**found, "services": services, "problems": problems})
         return 0
     facts = [f"{status['members_alive']} nodes" if status["members_alive"] != 1 else "1 node"]
     if status["members_dead"]:

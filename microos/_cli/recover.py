@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from stat import S_ISREG
 
-from microos._cli.exits import failed
+from microos._cli.exits import report_error
 from microos._telemetry.log_record import shown
 from microos.errors import MicroosError, SettingsError
 
@@ -74,11 +74,13 @@ def main(arguments: Sequence[str]) -> int:
         yield f"The old log was kept as epoch-{found.epoch}-*; delete it when all is well."
 
     if not options.data_dir.is_dir():
-        return failed(PROGRAM, SettingsError([f"--data-dir: {options.data_dir} does not exist"]))
+        return report_error(
+            PROGRAM, SettingsError([f"--data-dir: {options.data_dir} does not exist"])
+        )
     try:
         found = trio.run(partial(recover, options.data_dir, confirmed=options.yes))
     except MicroosError as error:
-        return failed(PROGRAM, error)
+        return report_error(PROGRAM, error)
     finally:
         _keep_owner(options.data_dir)
     for line in lines(found):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from microos._admin.parameters import parse_endpoint
 from microos._cli import completion
 from microos._cli.derived import custom, word_type
-from microos._cli.target import Target, click
+from microos._cli.target import CommandTarget, click
 
 
 def share_type(text: str) -> tuple[str, float]:
@@ -26,7 +26,7 @@ def share_type(text: str) -> tuple[str, float]:
 @click.argument("service", required=False, shell_complete=completion.services)
 @click.argument("shares", nargs=-1)
 @click.option("--clear", is_flag=True, help="End the split of SERVICE.")
-def route(target: Target, service: str | None, shares: Sequence[str], clear: bool) -> None:
+def route(target: CommandTarget, service: str | None, shares: Sequence[str], clear: bool) -> None:
     """Send a share of the calls of SERVICE to a version, and the rest to the other versions.
 
     SHARES are VERSION=SHARE%, or LABEL=VALUE=SHARE% for the instances with a label. If several
@@ -58,9 +58,9 @@ def route(target: Target, service: str | None, shares: Sequence[str], clear: boo
     name = (service or "").partition("@")[0]
     if shares or clear:
         split = dict(map(share_type, shares))
-        target.ask("route", service=service, shares=split)
+        target.call("route", service=service, shares=split)
         # A version may get its share before its first instance starts. So this is only a hint.
-        instances = target.ask("instances", service=name)
+        instances = target.call("instances", service=name)
         versions = {row["version"] for row in instances}
         labels = {f"{key}={value}" for row in instances for key, value in row["labels"].items()}
         for rule in sorted(split.keys() - versions - labels):

@@ -7,7 +7,7 @@ from typing import Any
 
 
 @contextmanager
-def handling(handlers: Mapping[int, Any]) -> Iterator[None]:
+def signal_handlers(handlers: Mapping[int, Any]) -> Iterator[None]:
     """Install signal handlers, and restore the previous ones when the block exits."""
     with ExitStack() as stack:
         for number, handler in handlers.items():

@@ -16,7 +16,7 @@ WIDTH = 200
 """Width of a table that is not printed to a terminal [columns]."""
 
 
-def show(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table with these column headings and rows."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import click as click  # Re-exported for the commands.
 import msgspec
 
-from microos._admin.client import Client
-from microos._admin.output import Notice, Output, TextTable, by_shape
+from microos._admin.client import ControlClient
+from microos._admin.output import Output, StderrNotice, TextTable, render_by_shape
 from microos._admin.registry import REQUIRED, operations
 from microos._base.types import DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
@@ -29,7 +29,7 @@ TIMEOUT = 5.0
 SECRET = "microos.secret"
 
 
-class Target(NamedTuple):
+class CommandTarget(NamedTuple):
     """The node that a command asks, and how to print its answer."""
 
     node: str
@@ -37,10 +37,10 @@ class Target(NamedTuple):
     timeout: float
     as_json: bool
 
-    def client(self) -> Client:
+    def client(self) -> ControlClient:
         """Connect to the first node that answers."""
         connect = partial(
-            Client,
+            ControlClient,
             cluster=self.cluster,
             timeout=self.timeout,
             secret=click.get_current_context().meta[SECRET],
@@ -52,7 +52,7 @@ class Target(NamedTuple):
                 return connect(node)
         return connect(last)
 
-    def ask(self, name: str, /, **arguments: Any) -> Any:
+    def call(self, name: str, /, **arguments: Any) -> Any:
         """Return the result of an admin operation."""
         with self.client() as client:
             return client.call(name, **without_defaults(name, arguments))
@@ -60,7 +60,7 @@ class Target(NamedTuple):
     def run(self, name: str, /, **arguments: Any) -> Any:
         """Print and return the result of an admin operation, or print the items of a stream."""
         if not operations()[name].is_stream:
-            result = self.ask(name, **arguments)
+            result = self.call(name, **arguments)
             self.render(name, result, **arguments)
             return result
         with (
@@ -72,12 +72,12 @@ class Target(NamedTuple):
 
     def render(self, name: str, result: Any, /, **arguments: Any) -> None:
         """Print a result as its operation declares."""
-        show, arguments = operations()[name].show or by_shape, defaults(name) | arguments
+        show, arguments = operations()[name].show or render_by_shape, defaults(name) | arguments
         if isinstance(show, str):
             self.show(result, show.format_map(arguments | result))
         elif self.as_json:
-            print_data(result)
-            write(part for part in show(result, arguments) if isinstance(part, Notice))
+            print_json(result)
+            write(part for part in show(result, arguments) if isinstance(part, StderrNotice))
         else:
             write(show(result, arguments))
 
@@ -110,12 +110,14 @@ def write(output: Output) -> None:
         # Names come from other nodes, and their control characters could command the terminal.
         match part:
             case TextTable():
-                from microos._cli.tables import show  # rich takes longer to import than all else.
+                from microos._cli.tables import (
+                    print_table,  # rich takes longer to import than all else.
+                )
 
                 if isinstance(previous, TextTable):
                     click.echo()
-                show([column.upper() for column in part.columns], part.rows)
-            case Notice(text):
+                print_table([column.upper() for column in part.columns], part.rows)
+            case StderrNotice(text):
                 click.echo(shown(text), err=True)
             case str():
                 click.echo("\n".join(shown(line) for line in part.split("\n")))
@@ -154,7 +156,7 @@ def address_type(text: str) -> str:
 
 
 def node_options() -> list[click.Parameter]:
-    """Return the options of every command that talks to a node: the fields of `Target`."""
+    """Return the options of every command that talks to a node: the fields of `CommandTarget`."""
     return [
         click.Option(
             ["--node"],
@@ -196,12 +198,12 @@ def node_options() -> list[click.Parameter]:
 
 
 def _keep_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:
-    """Store the secret where `Target.client` reads it, so that no command has to pass it on."""
+    """Store the secret where `CommandTarget.client` reads it, so that no command has to pass it on."""
     secret = os.environ.get("MICROOS_SECRET") if path is None else read_secret(path)
     context.meta[SECRET] = secret or None
 
 
-def read_hidden(what: str, *, is_new: bool = False) -> str:
+def prompt_secret(what: str, *, is_new: bool = False) -> str:
     """Ask for a secret. Without a terminal, read it from the first line of standard input.
 
     It is never an argument, because every user of the machine can see those.
@@ -218,7 +220,7 @@ def read_hidden(what: str, *, is_new: bool = False) -> str:
     return line
 
 
-def print_data(value: Any) -> None:
+def print_json(value: Any) -> None:
     """Print one line of JSON and flush it."""
     click.echo(msgspec.json.encode(value))
 

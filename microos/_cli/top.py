@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from microos._admin.cluster_view import CallRates, TrafficSummary, rates_of
-from microos._cli.signals import handling
+from microos._cli.signals import signal_handlers
 from microos._cli.tables import WIDTH, LiveScreen
-from microos._cli.target import Target
+from microos._cli.target import CommandTarget
 from microos._telemetry.log_record import shown
 from microos.metrics._traffic import PERIODS, CallSeries, Reports
 
@@ -37,7 +37,7 @@ NAME_MIN = 16
 Row = dict[str, Any]
 
 
-class Column(NamedTuple):
+class TopColumn(NamedTuple):
     """A column of numbers."""
 
     heading: str
@@ -45,43 +45,43 @@ class Column(NamedTuple):
     write: Callable[[Any], str]
 
 
-def _seconds(milliseconds: float) -> str:
+def _format_latency(milliseconds: float) -> str:
     if not milliseconds:
         return "-"
     return f"{milliseconds:.3g} ms" if milliseconds < 999.5 else f"{milliseconds / 1000:.3g} s"
 
 
 CALLS = (
-    Column("CALLS/S", "rate", "{:.1f}".format),
-    Column("ERRORS", "error_rate", "{:.1%}".format),
-    Column("P99", "p99_ms", _seconds),
-    Column("P50", "p50_ms", _seconds),
+    TopColumn("CALLS/S", "rate", "{:.1f}".format),
+    TopColumn("ERRORS", "error_rate", "{:.1%}".format),
+    TopColumn("P99", "p99_ms", _format_latency),
+    TopColumn("P50", "p50_ms", _format_latency),
 )
 NODES = (
-    Column("STATE", "state", str),
-    Column("CPU", "cpu", "{:.0%}".format),
-    Column("MEMORY", "memory_bytes", lambda size: f"{size / 2**20:.0f} MiB"),
-    Column("RUNNING", "running", str),
+    TopColumn("STATE", "state", str),
+    TopColumn("CPU", "cpu", "{:.0%}".format),
+    TopColumn("MEMORY", "memory_bytes", lambda size: f"{size / 2**20:.0f} MiB"),
+    TopColumn("RUNNING", "running", str),
 )
 
 
-def top(target: Target, *, once: bool) -> None:
+def top(target: CommandTarget, *, once: bool) -> None:
     """Show the cluster until `q` is pressed, or print it once."""
     screen = LiveScreen()
     if target.as_json or once or not (sys.stdin.isatty() and screen.is_supported):
-        found = read(target)
+        found = fetch_statistics(target)
         width = screen.console.width if sys.stdout.isatty() else WIDTH
-        target.show(found, "\n".join(lines_of(found, None, width)))
+        target.show(found, "\n".join(format_tables(found, None, width)))
         return
     sort: int | None = None
     help = f"q quit   1-{len(CALLS) + 1} sort by a column"
     with _full_screen(screen) as read_key:
         while True:
-            began, found = time.monotonic(), read(target)
+            began, found = time.monotonic(), fetch_statistics(target)
             pressed: str | None = ""
             while pressed is not None:
                 width, height = screen.console.size
-                screen.draw([*lines_of(found, sort, width, height - 2), "", help])
+                screen.draw([*format_tables(found, sort, width, height - 2), "", help])
                 pressed = read_key(began + REFRESH - time.monotonic())
                 if pressed == "q":
                     return
@@ -92,7 +92,7 @@ def top(target: Target, *, once: bool) -> None:
 # The figures.
 
 
-def read(target: Target) -> dict[str, Any]:
+def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
     """Return the rows of all tables."""
     with target.client() as client:
         members = client.call("members")
@@ -122,7 +122,7 @@ def _row(name: str, series: CallSeries) -> Row:
 # The text.
 
 
-def lines_of(
+def format_tables(
     found: dict[str, Any], sort: int | None, width: int, height: int | None = None
 ) -> list[str]:
     """Return the lines of all tables.
@@ -164,7 +164,9 @@ def _sorted(rows: Sequence[Row], column: int) -> list[Row]:
     return sorted(by_name, key=lambda row: row[field], reverse=True)
 
 
-def _table(heading: str, rows: Sequence[Row], columns: Sequence[Column], width: int) -> list[str]:
+def _table(
+    heading: str, rows: Sequence[Row], columns: Sequence[TopColumn], width: int
+) -> list[str]:
     """Return a heading and rows that fit. Names are cut, and columns on the right left out."""
     texts = [
         [
@@ -206,7 +208,7 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
         return os.read(terminal, 1).decode("ascii", "replace") or "q"
 
     # These signals would otherwise end the process without restoring the terminal.
-    with handling({signal.SIGTERM: _end, signal.SIGHUP: _end}):
+    with signal_handlers({signal.SIGTERM: _exit_on_signal, signal.SIGHUP: _exit_on_signal}):
         try:
             tty.setcbreak(terminal)
             # A suspended program would leave its screen behind.
@@ -217,10 +219,10 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
             yield key
         finally:
             # The terminal may have been closed.
-            with handling({signal.SIGINT: signal.SIG_IGN}), suppress(OSError, termios.error):
+            with signal_handlers({signal.SIGINT: signal.SIG_IGN}), suppress(OSError, termios.error):
                 termios.tcsetattr(terminal, termios.TCSADRAIN, before)
                 screen.stop()
 
 
-def _end(number: int, frame: object) -> None:
+def _exit_on_signal(number: int, frame: object) -> None:
     sys.exit(128 + number)

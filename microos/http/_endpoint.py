@@ -29,7 +29,7 @@ import trio
 
 from microos._admin.cluster_view import current_members, milliseconds
 from microos._admin.parameters import UnixTime
-from microos._admin.registry import Arguments, Caller, Operation, operations
+from microos._admin.registry import AdminCaller, AdminOperation, Arguments, operations
 from microos._base.codec import DECODE_ERRORS
 from microos._node.node import Node
 from microos._security.access import Identity
@@ -63,7 +63,7 @@ CONDITIONS = {"if-match", "if-none-match"}
 class HttpBinding:
     """How the parameters and the result of an operation appear over HTTP."""
 
-    operation: Operation
+    operation: AdminOperation
     method: str
     path: str
 
@@ -83,7 +83,7 @@ class HttpBinding:
     def is_conditional(self) -> bool:
         return "if_version" in self.operation.parameters
 
-    def version_reader(self) -> Operation | None:
+    def version_reader(self) -> AdminOperation | None:
         """Return the GET operation of this path, if its writes can be conditional on a version."""
         siblings = {each.method: each for each in bindings() if each.path == self.path}
         is_versioned = "GET" in siblings and any(b.is_conditional for b in siblings.values())
@@ -111,7 +111,7 @@ class ApiRequest(NamedTuple):
 
 
 @dataclass
-class HttpCaller(Caller):
+class HttpCaller(AdminCaller):
     """Authorizes a request in every policy mode, because its token is the only proof."""
 
     sends_json: bool = True
@@ -125,7 +125,7 @@ class HttpCaller(Caller):
         caller.headers, caller.path = request.headers, request.path
         return caller
 
-    async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
+    async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Identity | None:
         scope = operation.required_scope(arguments)
         check_scope(self.token, scope)
         if not self.token:
@@ -289,7 +289,7 @@ class StreamReader:
 
     _STARTED = object()
 
-    def __init__(self, operation: Operation, caller: HttpCaller, arguments: Arguments) -> None:
+    def __init__(self, operation: AdminOperation, caller: HttpCaller, arguments: Arguments) -> None:
         self._operation = operation
         self._caller = caller
         self._arguments = arguments

@@ -37,7 +37,7 @@ from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._admin.operations.event import NewEvent
-from microos._admin.output import plain
+from microos._admin.output import to_jsonable
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
 from microos._telemetry.trace_context import header_of
 from microos.event._record import Event, media_type
@@ -217,5 +217,5 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
         found["datacontenttype"] = event.content_type or "application/octet-stream"
         found["data_base64"] = event.value
     elif event.value is not None:
-        found["data"] = plain(event.value)
+        found["data"] = to_jsonable(event.value)
     return found

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from microos import errors
-from microos._admin.output import plain
+from microos._admin.output import to_jsonable
 
 HEADERS = {
     "Cache-Control": "no-store",
@@ -113,7 +113,7 @@ def encode(content: Any) -> bytes:
     try:
         return msgspec.json.encode(content)
     except TypeError:
-        return msgspec.json.encode(plain(content))
+        return msgspec.json.encode(to_jsonable(content))
 
 
 def json_response(

@@ -25,7 +25,7 @@ from string import ascii_lowercase
 from tempfile import TemporaryDirectory
 from typing import IO, Any, ClassVar, Self, TypeVar
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos.errors import MicroosError
 
 PROGRAM = Path(sys.executable).with_name("microos-node")
@@ -176,9 +176,9 @@ class Process:
 
     # Requests.
 
-    def _client(self, timeout: float = 5.0) -> Client:
+    def _client(self, timeout: float = 5.0) -> ControlClient:
         """Return a control connection, which is a context manager."""
-        return Client(self.address, cluster=self._cluster, timeout=timeout)
+        return ControlClient(self.address, cluster=self._cluster, timeout=timeout)
 
     def ask(self, operation: str, /, *, timeout: float = 5.0, **arguments: Any) -> Any:
         """Send one request over a new connection and return the answer."""

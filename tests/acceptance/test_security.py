@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._base import limits
 from microos._base.types import Address, parse_address
 from microos._net.links import FOREIGN_INTERVAL
@@ -407,7 +407,7 @@ def test_node_without_key_is_refused_and_rolling_restarts_rotate_keys(tmp_path: 
             a.set("limits", step)
             assert a.read("limits")["version"] == step
 
-        with Client(a.address, cluster=CLUSTER, timeout=5.0, secret=B) as client:
+        with ControlClient(a.address, cluster=CLUSTER, timeout=5.0, secret=B) as client:
             assert client.call("config.get", path="limits", latest=True)["value"] == 4
         with pytest.raises(UnauthorizedError):
-            Client(a.address, cluster=CLUSTER, timeout=5.0, secret=A)
+            ControlClient(a.address, cluster=CLUSTER, timeout=5.0, secret=A)

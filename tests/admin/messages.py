@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from microos._admin.frames import MORE, ControlMessage, decode_value, pack_message
-from microos._admin.output import plain
-from microos._admin.registry import Caller, operations
+from microos._admin.output import to_jsonable
+from microos._admin.registry import AdminCaller, operations
 from microos._base.clock import Clock, SystemClock
 from microos._base.codec import encode_in_order
 from microos._security.access import Authorizer
@@ -81,7 +81,7 @@ def decoded(message: ControlMessage) -> Item | Answer | Failure | End | Beat:
 
 async def invoke(node: Any, operation: str, /, clock: Clock | None = None, **arguments: Any) -> Any:
     """Run an admin operation without a connection or a policy, and return its result as JSON."""
-    caller = Caller(
+    caller = AdminCaller(
         cast(Any, node), clock or SystemClock(), Authorizer("", lambda denial: None), 5.0
     )
-    return plain(await operations()[operation].invoke(caller, arguments))
+    return to_jsonable(await operations()[operation].invoke(caller, arguments))

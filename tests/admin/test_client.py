@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from microos._admin import client as client_module
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._base import limits
 from microos._base.codec import encode
 from microos._net import wire
@@ -37,13 +37,17 @@ T = TypeVar("T")
 
 
 async def against(
-    node: FakeNode, user: Callable[[Client], T], *, cluster: str = "local", timeout: float = 20.0
+    node: FakeNode,
+    user: Callable[[ControlClient], T],
+    *,
+    cluster: str = "local",
+    timeout: float = 20.0,
 ) -> T:
     """Serve a node, and run `user` with a blocking client in a thread."""
 
     def use() -> T | Exception:
         try:
-            with Client(str(address), cluster=cluster, timeout=timeout) as client:
+            with ControlClient(str(address), cluster=cluster, timeout=timeout) as client:
                 return user(client)
         except MicroosError as error:
             return error
@@ -81,7 +85,7 @@ class ForeignServer:
 async def test_values_are_returned_unchanged() -> None:
     value = {"a": [1, 2.5, None, True, "é"], "b": b"\x00"}
 
-    def user(client: Client) -> object:
+    def user(client: ControlClient) -> object:
         client.call("config.set", path="x", value=value)
         return client.call("config.get", path="x", latest=True)["value"]
 
@@ -91,7 +95,7 @@ async def test_values_are_returned_unchanged() -> None:
 async def test_long_values_are_sent_in_chunks() -> None:
     value = bytes(range(256)) * (limits.RPC_CHUNK // 100)
 
-    def user(client: Client) -> object:
+    def user(client: ControlClient) -> object:
         client.call("config.set", path="x", value=value)
         return client.call("config.get", path="x")["value"]
 
@@ -99,7 +103,7 @@ async def test_long_values_are_sent_in_chunks() -> None:
 
 
 async def test_an_error_of_the_node_is_raised_by_the_client() -> None:
-    def user(client: Client) -> None:
+    def user(client: ControlClient) -> None:
         client.call("config.set", path="x", value=1, if_version=3)
 
     with pytest.raises(ConflictError, match="expected version 3, found 0") as caught:
@@ -116,7 +120,7 @@ async def test_a_failed_handler_brings_its_root_cause() -> None:
 
 
 async def test_the_connection_is_usable_after_a_stream() -> None:
-    def user(client: Client) -> list[int]:
+    def user(client: ControlClient) -> list[int]:
         with client.stream("config.watch", path="x") as states:
             versions = [next(states)["version"]]
         client.call("config.set", path="x", value=1)
@@ -130,7 +134,7 @@ async def test_the_connection_is_usable_after_a_stream() -> None:
 async def test_leaving_the_block_of_a_lock_releases_it() -> None:
     node = FakeNode()
 
-    def user(client: Client) -> tuple[int, bool, bool]:
+    def user(client: ControlClient) -> tuple[int, bool, bool]:
         with client.stream("lock", name="x") as grants:
             token = next(grants)["token"]
             held = "x" in node.sync.owned
@@ -142,7 +146,7 @@ async def test_leaving_the_block_of_a_lock_releases_it() -> None:
 async def test_a_lost_lease_is_raised() -> None:
     node = FakeNode()
 
-    def user(client: Client) -> None:
+    def user(client: ControlClient) -> None:
         with client.stream("lock", name="x") as grants:
             next(grants)
             trio.from_thread.run_sync(node.sync.lose, "x")
@@ -158,7 +162,7 @@ async def test_a_node_of_another_cluster_is_reported() -> None:
 
 
 async def test_a_request_that_is_too_large_is_not_sent() -> None:
-    def user(client: Client) -> None:
+    def user(client: ControlClient) -> None:
         client.call("config.set", path="x", value="x" * limits.CONTROL_BODY_MAX)
 
     with pytest.raises(LimitError, match=r"the request has \d+ bytes, and at most"):
@@ -170,12 +174,12 @@ def test_an_address_without_a_node_is_unavailable() -> None:
         address = f"127.0.0.1:{closed.getsockname()[1]}"
 
     with pytest.raises(UnavailableError, match=f"no node answers at {address}: Connection refu"):
-        Client(address, cluster="local", timeout=5.0)
+        ControlClient(address, cluster="local", timeout=5.0)
 
 
 def test_an_invalid_address_is_rejected() -> None:
     with pytest.raises(RejectedError, match="--node: expected HOST:PORT, found 'here'"):
-        Client("here", cluster="local", timeout=5.0)
+        ControlClient("here", cluster="local", timeout=5.0)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +192,7 @@ def test_a_missing_answer_is_uncertain_only_for_changes(
     server = ForeignServer(b"")
 
     with (
-        Client(server.address, cluster="local", timeout=0.02) as client,
+        ControlClient(server.address, cluster="local", timeout=0.02) as client,
         pytest.raises(error, match=r"did not answer within 0\.02 s") as raised,
     ):
         client.call(verb)
@@ -209,7 +213,7 @@ def test_foreign_bytes_are_a_protocol_error(answer: bytes) -> None:
     server = ForeignServer(answer)
 
     with (
-        Client(server.address, cluster="local", timeout=5.0) as client,
+        ControlClient(server.address, cluster="local", timeout=5.0) as client,
         pytest.raises(RemoteProtocolError),
     ):
         client.call("members")

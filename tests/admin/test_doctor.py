@@ -12,7 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from microos._admin.doctor import Finding, NodePicture, Picture, findings, look
+from microos._admin.doctor import (
+    ClusterSnapshot,
+    DoctorFinding,
+    NodeSnapshot,
+    diagnose,
+    take_snapshot,
+)
 from microos._cluster.membership.ring_membership import RingAdvert
 from microos.event._events import GroupInfo
 from microos.kv._durable import DurableUsage
@@ -29,12 +35,12 @@ USAGE = Usage(
 )
 
 
-def node(name: str, **changes: Any) -> NodePicture:
+def node(name: str, **changes: Any) -> NodeSnapshot:
     advert = RingAdvert(participate=True, zone=f"zone {name}", durable=True)
-    return replace(NodePicture(name, f"host-{name}:1", "alive", advert, True, USAGE), **changes)
+    return replace(NodeSnapshot(name, f"host-{name}:1", "alive", advert, True, USAGE), **changes)
 
 
-HEALTHY = Picture(
+HEALTHY = ClusterSnapshot(
     replace(
         FakeNode().statistics(), voters=("a", "b", "c"), voters_may_fail=1, reason="", name="a"
     ),
@@ -43,7 +49,7 @@ HEALTHY = Picture(
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
 )
 
-Damage = Callable[[Picture], Picture]
+Damage = Callable[[ClusterSnapshot], ClusterSnapshot]
 
 
 def changed(name: str, **changes: Any) -> Damage:
@@ -56,7 +62,7 @@ def changed(name: str, **changes: Any) -> Damage:
 def used(name: str, **changes: Any) -> Damage:
     """Return a change of the figures of one node."""
 
-    def change(seen: Picture) -> Picture:
+    def change(seen: ClusterSnapshot) -> ClusterSnapshot:
         [usage] = [each.usage for each in seen.nodes if each.name == name]
         return changed(name, usage=replace(usage, **changes))(seen)  # type: ignore[type-var]
 
@@ -107,23 +113,23 @@ def test_each_problem_is_found_and_critical_ones_come_first(damages: set[str]) -
     for damage in sorted(damages):
         seen = DAMAGES[damage](seen)
 
-    found = [f"{each.level}: {each.problem}" for each in findings(seen)]
+    found = [f"{each.level}: {each.problem}" for each in diagnose(seen)]
 
     levels = [line.partition(":")[0] for line in found]
     assert levels == sorted(damage.partition(":")[0] for damage in damages)
     assert all(any(line.startswith(damage) for line in found) for damage in damages)
 
 
-def only_finding(*changes: Damage) -> Finding:
+def only_finding(*changes: Damage) -> DoctorFinding:
     seen = HEALTHY
     for change in changes:
         seen = change(seen)
-    [found] = findings(seen)
+    [found] = diagnose(seen)
     return found
 
 
 def test_a_replaced_node_is_not_mistaken_for_an_older_version() -> None:
-    assert not findings(own(version_held_by=("c",), cluster_version=CLUSTER_VERSION)(HEALTHY))
+    assert not diagnose(own(version_held_by=("c",), cluster_version=CLUSTER_VERSION)(HEALTHY))
 
 
 def test_durable_buckets_on_voters_without_a_data_directory_are_critical() -> None:
@@ -166,7 +172,7 @@ def test_the_placement_of_voters_is_checked() -> None:
     assert together.problem.startswith("zone x has 2 of 3 voters")
     assert abroad.problem.startswith("region eu has 2 of 3 voters")
     assert "at least three regions" in abroad.advice
-    assert not findings(in_one_region)
+    assert not diagnose(in_one_region)
     assert lost.problem.endswith("b and c do not answer")
     assert "microos-node recover" in lost.advice
     assert "microos backup --stale" in no_copy.advice
@@ -180,7 +186,7 @@ def test_a_voter_that_cannot_write_needs_no_start(free: float, advice: str) -> N
     usage = replace(USAGE, disk_free=free, reason="input/output error")
     broken = changed("b", advert=RingAdvert(participate=True, writable=False), usage=usage)
 
-    found = findings(broken(own(voters_may_fail=0)(HEALTHY)))
+    found = diagnose(broken(own(voters_may_fail=0)(HEALTHY)))
 
     assert found[0].advice == f"{advice}, and stop no other one"
     assert found[1].problem == "b cannot write to its disk: input/output error"
@@ -190,7 +196,7 @@ def test_a_voter_that_cannot_write_needs_no_start(free: float, advice: str) -> N
 def test_the_missing_voter_is_named() -> None:
     seen = changed("c", state="dead", usage=None)(own(voters_may_fail=0)(HEALTHY))
 
-    found = findings(seen)[0]
+    found = diagnose(seen)[0]
 
     assert found.problem.endswith("stops config, locks and events, because c cannot be reached")
     assert found.advice == "start c, and stop no other one"
@@ -219,8 +225,8 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def problems() -> list[str]:
             asked = cluster[leader]
-            seen = await look(asked, asked._kernel.runtime.clock, 1.0)
-            return [found.problem for found in findings(seen)]
+            seen = await take_snapshot(asked, asked._kernel.runtime.clock, 1.0)
+            return [found.problem for found in diagnose(seen)]
 
         await cluster.ready()
         for number, node in enumerate(cluster.nodes):
@@ -267,9 +273,9 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
 def test_doctor_reports_a_loss_of_application_data_in_memory(
     size: int, ending: str, data: str, is_lost: bool
 ) -> None:
-    async def losses(cluster: Cluster) -> list[Finding]:
-        seen = await look(cluster[size - 1], cluster[size - 1]._kernel.runtime.clock, 1.0)
-        return [finding for finding in findings(seen) if "data was lost" in finding.problem]
+    async def losses(cluster: Cluster) -> list[DoctorFinding]:
+        seen = await take_snapshot(cluster[size - 1], cluster[size - 1]._kernel.runtime.clock, 1.0)
+        return [finding for finding in diagnose(seen) if "data was lost" in finding.problem]
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

@@ -7,7 +7,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-from microos._admin.registry import Caller, operations
+from microos._admin.registry import AdminCaller, operations
 from microos._base.clock import SystemClock
 from microos._security.access import ADMIN, Authorizer, Identity, command_scope
 from microos.errors import NoQuorumError, UnauthorizedError
@@ -16,7 +16,7 @@ from tests.admin.nodes import FakeNode
 
 
 def authorize(access: Authorizer, operation: str, token: str = "", **arguments: Any) -> None:
-    caller = Caller(cast(Any, FakeNode()), SystemClock(), access, 1.0, token)
+    caller = AdminCaller(cast(Any, FakeNode()), SystemClock(), access, 1.0, token)
     trio.run(caller.authorize, operations()[operation], arguments)
 
 

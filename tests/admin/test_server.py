@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos._admin.frames import CONNECTION_ID, SILENCE, MessageAssembler, pack_message
-from microos._admin.server import IDLE, REQUESTS_MAX
+from microos._admin.frames import CONNECTION_ID, HEARTBEAT_TIMEOUT, MessageAssembler, pack_message
+from microos._admin.server import IDLE_TIMEOUT, REQUESTS_MAX
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
@@ -320,7 +320,7 @@ async def test_a_stream_sends_a_beat_well_before_the_client_gives_up(
         started = trio.current_time()
 
         assert await client.receive(beats=True) == Beat()
-        assert trio.current_time() - started < SILENCE / 3
+        assert trio.current_time() - started < HEARTBEAT_TIMEOUT / 3
 
 
 async def test_an_idle_connection_is_closed(autojump_clock: MockClock, setup: NodeSetup) -> None:
@@ -328,7 +328,7 @@ async def test_an_idle_connection_is_closed(autojump_clock: MockClock, setup: No
         started = trio.current_time()
 
         assert await client.receive() is None
-        assert trio.current_time() - started == pytest.approx(IDLE, abs=1.0)
+        assert trio.current_time() - started == pytest.approx(IDLE_TIMEOUT, abs=1.0)
 
 
 async def test_a_connection_with_a_running_stream_is_not_idle(
@@ -336,7 +336,7 @@ async def test_a_connection_with_a_running_stream_is_not_idle(
 ) -> None:
     async with setup.clients() as [client]:
         await client.ask("config.watch", path="a")
-        await trio.sleep(3 * IDLE)
+        await trio.sleep(3 * IDLE_TIMEOUT)
         await setup.node.config.set("a", 1, if_version=None, timeout=1.0)
 
         assert (await client.receive()).value["version"] == 1

@@ -11,7 +11,7 @@ from typing import TypeVar
 import pytest
 import trio
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._base import limits
 from microos._net.system import SystemNetwork
 from microos._security.keyring import format_key
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 async def against(
-    user: Callable[[Client], T],
+    user: Callable[[ControlClient], T],
     *,
     key: bytes | None = A,
     secret: str | None = format_key(A),
@@ -34,7 +34,9 @@ async def against(
 
     def use() -> T | Exception:
         try:
-            with Client(str(address), cluster=cluster, timeout=20.0, secret=secret) as client:
+            with ControlClient(
+                str(address), cluster=cluster, timeout=20.0, secret=secret
+            ) as client:
                 return user(client)
         except MicroosError as error:
             return error
@@ -49,7 +51,7 @@ async def against(
 async def test_a_client_with_the_secret_is_served() -> None:
     document = "x" * (limits.MIB - 100)
 
-    def user(client: Client) -> object:
+    def user(client: ControlClient) -> object:
         client.call("config.set", path="limits", value=document)
         return client.call("config.get", path="limits")["value"]
 
@@ -58,7 +60,7 @@ async def test_a_client_with_the_secret_is_served() -> None:
 
 
 async def test_another_thread_can_cancel_a_stream() -> None:
-    def user(client: Client) -> list[object]:
+    def user(client: ControlClient) -> list[object]:
         with client.stream("lock", name="x", ttl=None, wait=None) as stream:
             grants = [next(stream)]
             timer = threading.Timer(0.0, stream.cancel)

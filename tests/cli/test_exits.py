@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._cli.exits import failed
+from microos._cli.exits import report_error
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -29,14 +29,14 @@ from microos.errors import (
 def test_each_class_of_errors_has_an_exit_code(
     error: MicroosError, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert failed("microos", error) == code
+    assert report_error("microos", error) == code
     assert capsys.readouterr().err == "microos: a\n"
 
 
 def test_an_error_is_printed_on_one_line_and_wrong_settings_on_one_line_each(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    failed("microos", MicroosError("a\nb"))
-    failed("microos", SettingsError(["c", "d"]))
+    report_error("microos", MicroosError("a\nb"))
+    report_error("microos", SettingsError(["c", "d"]))
 
     assert capsys.readouterr().err == "microos: a b\nmicroos: c\nmicroos: d\n"

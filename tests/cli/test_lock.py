@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import pytest
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._cli import lock
 from microos.errors import UnavailableError
 from tests.admin.messages import Item
@@ -78,7 +78,7 @@ def test_the_command_ends_before_the_lock_of_a_suspended_node_is_free() -> None:
         host, port = server.getsockname()
         started = time.monotonic()
         with (
-            Client(f"{host}:{port}", cluster="local", timeout=5.0) as client,
+            ControlClient(f"{host}:{port}", cluster="local", timeout=5.0) as client,
             pytest.raises(UnavailableError),
         ):
             lock.hold(client, "ledger", ["sleep", "60"], ttl=ttl, wait=None)

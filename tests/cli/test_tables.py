@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from microos._cli.tables import show
-from microos._cli.target import Target
+from microos._cli.tables import print_table
+from microos._cli.target import CommandTarget
 
 
 def test_names_of_other_nodes_cannot_command_the_terminal(
@@ -13,8 +13,8 @@ def test_names_of_other_nodes_cannot_command_the_terminal(
 ) -> None:
     name = "x\x1b]0;owned\x07\x1b[2J\x9b31m\r"
 
-    show(["NAME", "LABELS"], [[name, {"zone": name}]])
-    Target("", "shop", 1.0, as_json=False).show({}, f"{name} has left\nthe cluster")
+    print_table(["NAME", "LABELS"], [[name, {"zone": name}]])
+    CommandTarget("", "shop", 1.0, as_json=False).show({}, f"{name} has left\nthe cluster")
 
     printed = capsys.readouterr().out
     assert printed.count(r"x\x1b]0;owned\x07\x1b[2J\x9b31m\r") == 3

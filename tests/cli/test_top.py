@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from microos._cli.top import lines_of
+from microos._cli.top import format_tables
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes
 
 PROGRAM = str(Path(sys.executable).with_name("microos"))
@@ -44,15 +44,15 @@ FOUND: dict[str, Any] = {
 def test_tables_fit_every_terminal() -> None:
     for width in range(20, 130, 7):
         for height in range(13, 50, 3):
-            lines = lines_of(FOUND, None, width, height)
+            lines = format_tables(FOUND, None, width, height)
             assert max(map(len, lines)) <= width
             assert len(lines) <= height
             assert "".join(lines).isprintable()
-    text = "\n".join(lines_of(FOUND, None, 100))
+    text = "\n".join(format_tables(FOUND, None, 100))
     assert "service-9       9.0   25.0%  1.5 s  1.5 ms" in text
     assert text.index("service-29") < text.index("service-9 ") < text.index("service-0 ")
     assert text.index("dead") < text.index("alive")
-    by_name = "\n".join(lines_of(FOUND, 0, 100))
+    by_name = "\n".join(format_tables(FOUND, 0, 100))
     assert by_name.index("service-0 ") < by_name.index("service-29") < by_name.index("service-9 ")
 
 

@@ -14,7 +14,7 @@ import pytest
 from microos._cli.commands import run
 from microos._cli.daemon import main
 from microos._cli.derived import parse_json
-from microos._cli.target import Target
+from microos._cli.target import CommandTarget
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_options_that_older_nodes_refuse_are_sent_only_if_given(
         sent.append({*arguments})
         return {"path": "a", "value": None, "version": 1, "lines": [], "missing": []}
 
-    monkeypatch.setattr(Target, "client", lambda _: nullcontext(SimpleNamespace(call=call)))
+    monkeypatch.setattr(CommandTarget, "client", lambda _: nullcontext(SimpleNamespace(call=call)))
 
     assert run(line.split()) == 0
     assert sent == [known]

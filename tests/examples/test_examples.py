@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import requests
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos.errors import RemoteError
 from microos.testing._daemons import QUICK
 from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
@@ -119,7 +119,7 @@ def test_repeated_order_in_a_shop_of_two_processes_is_sold_once() -> None:
             "shop.py", "--service", "orders", "--service", "payments", "--join", address
         ) as second:
             address_of(second)
-            with Client(address, cluster="local", timeout=TIMEOUT) as client:
+            with ControlClient(address, cluster="local", timeout=TIMEOUT) as client:
                 eventually(
                     lambda: len(client.call("services")) == 3, "all three services are registered"
                 )

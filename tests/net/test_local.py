@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 import trio
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._net import local
 from microos._net.local import NAME, LocalSocket, sockets
 from microos._net.system import SystemListener, SystemNetwork
@@ -113,7 +113,7 @@ async def test_a_node_with_a_secret_serves_its_own_user_without_it(
     monkeypatch: pytest.MonkeyPatch, folder: Path
 ) -> None:
     def ask(node: str) -> int:
-        with Client(node, cluster="local", timeout=20.0) as client:
+        with ControlClient(node, cluster="local", timeout=20.0) as client:
             return len(client.call("members"))
 
     async with serving(FakeNode(), SystemNetwork(), key=b"a" * 32, has_socket=True) as address:

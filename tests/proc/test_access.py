@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._cli.commands import run
@@ -57,7 +57,7 @@ def microos(
 
 def test_each_verb_needs_its_scope(node: Process) -> None:
     def is_refused(verb: str, token: str) -> bool:
-        with Client(node.address, cluster=CLUSTER, timeout=5.0, token=token) as client:
+        with ControlClient(node.address, cluster=CLUSTER, timeout=5.0, token=token) as client:
             with pytest.raises(RejectedError) as caught:
                 next(client.stream(verb, unknown=1))  # No verb takes this argument.
             return isinstance(caught.value, UnauthorizedError)
@@ -89,11 +89,15 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
 
     # A stream ends with the rights of its account.
     with (
-        Client(node.address, cluster=CLUSTER, timeout=5.0, token=tokens["config:read"]) as client,
+        ControlClient(
+            node.address, cluster=CLUSTER, timeout=5.0, token=tokens["config:read"]
+        ) as client,
         client.stream("config.watch", path="limits") as states,
     ):
         assert next(states)["value"] is None
-        with Client(node.address, cluster=CLUSTER, timeout=5.0, token=tokens["admin"]) as admin:
+        with ControlClient(
+            node.address, cluster=CLUSTER, timeout=5.0, token=tokens["admin"]
+        ) as admin:
             admin.call("account.disable", name="ann")
         with pytest.raises(UnauthorizedError):
             next(states)

@@ -15,7 +15,7 @@ from typing import IO
 
 import pytest
 
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.types import BootId
@@ -131,7 +131,7 @@ def test_node_of_another_cluster_cannot_join(single_node: Process, tmp_path: Pat
         eventually(lambda: counted(single_node, "wrong_cluster"), "the foreign node is counted")
 
         assert set(single_node.states()) == {single_node.name}
-        with Client(foreign_node.address, cluster="other", timeout=5.0) as client:
+        with ControlClient(foreign_node.address, cluster="other", timeout=5.0) as client:
             assert not client.call("status")["ready"]
     finally:
         foreign_node.end()
@@ -140,7 +140,7 @@ def test_node_of_another_cluster_cannot_join(single_node: Process, tmp_path: Pat
 def test_client_of_another_cluster_is_rejected(single_node: Process) -> None:
     with (
         pytest.raises(RejectedError) as refused,
-        Client(single_node.address, cluster="other", timeout=5.0) as client,
+        ControlClient(single_node.address, cluster="other", timeout=5.0) as client,
     ):
         client.call("members")
 

@@ -19,7 +19,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._admin.client import Client
+from microos._admin.client import ControlClient
 from tests.proc.processes import TIMEOUT, eventually, free_port, run_node
 from tests.proc.test_guides import PROGRAMS, blocks
 
@@ -274,7 +274,7 @@ def test_workers_that_start_simultaneously_form_one_cluster(
     server = machine.script("fork()", name="shop", bind=bind, **settings)
 
     assert len(set(clusters(server, 3))) == 1
-    with Client(bind, cluster="local", timeout=TIMEOUT) as client:
+    with ControlClient(bind, cluster="local", timeout=TIMEOUT) as client:
         status = client.call("status")
     assert (status["name"], status["voters"], status["learners"]) == ("shop", ["shop"], [])
 
@@ -422,7 +422,7 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     eventually(lambda: not machine.workers(), "all workers exit")
     serve(1)
     check(1, without=old, title="")
-    with Client(str(machine.path / "data"), cluster="local", timeout=TIMEOUT) as client:
+    with ControlClient(str(machine.path / "data"), cluster="local", timeout=TIMEOUT) as client:
         assert client.call("status")["voters"] == cluster[1]
     assert "Traceback" not in machine.log
 
@@ -469,7 +469,7 @@ def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine
     assert len({cluster for server in servers for cluster in clusters(server, 2)}) == 1
 
     def has_three_voters() -> bool:
-        with Client(addresses[0], cluster="local", timeout=TIMEOUT) as client:
+        with ControlClient(addresses[0], cluster="local", timeout=TIMEOUT) as client:
             status = client.call("status")
         return (sorted(status["voters"]), status["learners"]) == (list("abc"), [])
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from microos._admin.output import Acknowledged, Output, local_time, project, table
-from microos._admin.parameters import DURATION, HIDDEN, Cli, Ttl
+from microos._admin.parameters import DURATION, HIDDEN, CliSyntax, Ttl
 from microos._admin.registry import GROUPS, Arguments, operation
 from microos._base import limits
 from microos._security.access import ADMIN, Actor, Identity, actor
@@ -30,14 +30,14 @@ GROUPS["token"] = """Get, show and revoke access tokens.
     """
 
 AccountName = Annotated[
-    str, Meta(min_length=1, max_length=limits.LABEL_LENGTH), Cli(complete="accounts")
+    str, Meta(min_length=1, max_length=limits.LABEL_LENGTH), CliSyntax(complete="accounts")
 ]
 Strings = Annotated[tuple[str, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
-Scopes = Annotated[Strings, Cli("--scope", "SCOPE")]
-Redirects = Annotated[Strings, Cli("--redirect", "URL")]
-Metadata = Annotated[Mapping[str, str], Cli("--meta")]
+Scopes = Annotated[Strings, CliSyntax("--scope", "SCOPE")]
+Redirects = Annotated[Strings, CliSyntax("--redirect", "URL")]
+Metadata = Annotated[Mapping[str, str], CliSyntax("--meta")]
 Secret = Annotated[str, Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
-TokenText = Annotated[str, Meta(max_length=limits.TOKEN_BYTES), Cli(prompt="Token")]
+TokenText = Annotated[str, Meta(max_length=limits.TOKEN_BYTES), CliSyntax(prompt="Token")]
 
 
 class AccountSummary(Struct):
@@ -204,12 +204,12 @@ async def recover(
 @operation("token.issue", scope="", show="{token}")
 async def issue(
     node: Node,
-    name: Annotated[AccountName, Cli(metavar="ACCOUNT", complete="accounts")],
+    name: Annotated[AccountName, CliSyntax(metavar="ACCOUNT", complete="accounts")],
     *,
-    secret: Annotated[Secret, Cli(prompt="Secret")],
+    secret: Annotated[Secret, CliSyntax(prompt="Secret")],
     scopes: Scopes | None = None,
     ttl: Annotated[Ttl, DURATION] | None = None,
-    audience: Annotated[Strings, Cli(metavar="SERVICE")] = (),
+    audience: Annotated[Strings, CliSyntax(metavar="SERVICE")] = (),
 ) -> TokenIssued:
     """Ask for the secret of ACCOUNT, and print a token.
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from microos._admin.output import Acknowledged, table, time_in
-from microos._admin.parameters import DURATION, WAIT_MAX, Cli, MemberName, ServiceName
+from microos._admin.output import Acknowledged, table, time_cell
+from microos._admin.parameters import DURATION, WAIT_MAX, CliSyntax, MemberName, ServiceName
 from microos._admin.registry import GROUPS, operation
 from microos._base import limits
 from microos._security.access import ADMIN
@@ -41,8 +41,8 @@ class BackupSecret(Struct):
         "name state services joined until address node",
         state=lambda row: "revoked" if row["is_revoked"] else "member",
         services=lambda row: row["services"] or "all",
-        joined=time_in("joined"),
-        until=time_in("until"),
+        joined=time_cell("joined"),
+        until=time_cell("until"),
     ),
 )
 async def list_machines(node: Node) -> list[AdmittedMachine]:
@@ -59,7 +59,9 @@ async def create_token(
     node: Node,
     *,
     services: Annotated[
-        tuple[ServiceName, ...], Meta(max_length=limits.SERVICES_PER_NODE), Cli("--service", "NAME")
+        tuple[ServiceName, ...],
+        Meta(max_length=limits.SERVICES_PER_NODE),
+        CliSyntax("--service", "NAME"),
     ] = (),
     ttl: Annotated[float, Meta(ge=1.0, le=WAIT_MAX), DURATION] = 3600.0,
     uses: Annotated[int, Meta(ge=1, le=limits.REGISTERED_MAX)] = 1,

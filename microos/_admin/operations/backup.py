@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from microos._admin.output import Acknowledged
 from microos._admin.parameters import HIDDEN
-from microos._admin.registry import Caller, operation
+from microos._admin.registry import AdminCaller, operation
 from microos._base import limits
 from microos._security.access import ADMIN
 from microos.errors import LimitError
@@ -54,7 +54,7 @@ async def restore(
     *,
     data: Annotated[bytes, Meta(max_length=limits.MIB), HIDDEN],
     is_last: Annotated[bool, HIDDEN],
-    caller: Caller,
+    caller: AdminCaller,
 ) -> Acknowledged:
     """Replace the cluster's config, accounts, rules and durable buckets by those in FILE.
 

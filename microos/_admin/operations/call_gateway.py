@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import EndpointName
-from microos._admin.registry import Caller, view
+from microos._admin.registry import AdminCaller, view
 from microos._base import limits
 from microos._security.access import current_identity
 from microos.errors import RejectedError, UncertainError
@@ -45,7 +45,7 @@ async def call(
     arguments: dict[str, Any] | list[Any] = {},
     timeout_s: Annotated[float, Meta(gt=0, le=30)] = 5.0,
     *,
-    caller: Caller,
+    caller: AdminCaller,
 ) -> CallOutcome:
     """Call an endpoint. Its handler receives the account, the trace and the remaining time."""
     from microos._telemetry.span_recorder import SERVER, current_span, span

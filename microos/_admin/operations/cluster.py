@@ -10,13 +10,13 @@ import msgspec
 from msgspec import Struct
 
 from microos._admin.output import Output, TextTable, project, properties, table
-from microos._admin.registry import Arguments, Caller, operation
+from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._cluster.statistics import NodeStatistics
 from microos._security.access import ADMIN_READ
 from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
 if TYPE_CHECKING:
-    from microos._admin.doctor import Finding
+    from microos._admin.doctor import DoctorFinding
     from microos._node.node import Node
     from microos.router._statistics import EndpointStatistics
 
@@ -63,7 +63,7 @@ class ConsoleAccess(Struct):
     anonymous=True,
     show=table("name address state ready seconds last_seen node labels"),
 )
-async def members(node: Node, *, all: bool = False, caller: Caller) -> list[MemberStatus]:
+async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list[MemberStatus]:
     """List the members of the cluster and their state, as the node sees them.
 
     A node that restarted without its data directory is listed once. SECONDS tells how long ago the
@@ -138,8 +138,8 @@ def _show_findings(findings: Any, _: Arguments) -> Output:
 
 @operation("doctor", scope="node:read", anonymous=True, show=_show_findings)
 async def doctor(
-    node: Node, *, level: Literal["warning", "critical"] = "warning", caller: Caller
-) -> list[Finding]:
+    node: Node, *, level: Literal["warning", "critical"] = "warning", caller: AdminCaller
+) -> list[DoctorFinding]:
     """Print what is wrong or at risk in the whole cluster, most urgent first, and what helps.
 
     The node asks all others. `critical` means that something does not work, or that one more
@@ -152,10 +152,10 @@ async def doctor(
         microos doctor
         microos doctor --level critical --json
     """
-    from microos._admin.doctor import findings, look
+    from microos._admin.doctor import diagnose, take_snapshot
 
-    seen = await look(node, caller.clock, min(caller.timeout / 2, DOCTOR_WAIT))
-    return [each for each in findings(seen) if level in ("warning", each.level)]
+    snapshot = await take_snapshot(node, caller.clock, min(caller.timeout / 2, DOCTOR_WAIT))
+    return [each for each in diagnose(snapshot) if level in ("warning", each.level)]
 
 
 # The node's token shows the whole cluster, so `node:read` isn't enough.
@@ -178,7 +178,7 @@ async def console(node: Node) -> ConsoleAccess:
 @operation(
     "leave", scope="node:write", before_join=True, mutates=False, show="{node} has left the cluster"
 )
-async def leave(node: Node, *, caller: Caller) -> AsyncIterator[NodeLeft]:
+async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     """Remove the node from the cluster for good. Its `microos-node` process then exits.
 
     The node first hands over its data and gives up its vote. Use this to make a cluster smaller,

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from microos._admin.json_edits import as_stored
+from microos._admin.json_edits import restore_stored_types
 from microos._admin.output import (
-    Notice,
     Output,
+    StderrNotice,
     TextTable,
-    plain,
     project,
     table,
-    time_in,
+    time_cell,
+    to_jsonable,
     value_only,
 )
-from microos._admin.parameters import HIDDEN, AuditLimit, Cli, Json, UnixTime, Version
-from microos._admin.registry import GROUPS, Arguments, Caller, operation
+from microos._admin.parameters import HIDDEN, AuditLimit, CliSyntax, Json, UnixTime, Version
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._base import limits
 from microos._security.access import ADMIN
 from microos.errors import MicroosError, RejectedError
@@ -45,10 +45,10 @@ def _parse_path(text: str) -> str:
     return text
 
 
-Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_LENGTH), Cli(metavar="NAME")]
-Path = Annotated[Name, Cli(parse=_parse_path, complete="documents")]
+Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_LENGTH), CliSyntax(metavar="NAME")]
+Path = Annotated[Name, CliSyntax(parse=_parse_path, complete="documents")]
 Reason = Annotated[str, Meta(max_length=limits.CONFIG_REASON_LENGTH)]
-KeptVersion = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+HistoryVersion = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 
 
 class ConfigState(Struct):
@@ -120,7 +120,7 @@ async def watch(
     node: Node,
     path: Path,
     *,
-    count: Annotated[int, Meta(ge=1), Cli(metavar="NUMBER")] | None = None,
+    count: Annotated[int, Meta(ge=1), CliSyntax(metavar="NUMBER")] | None = None,
 ) -> AsyncIterator[ConfigState]:
     """Print the value at PATH now and after each change, until interrupted.
 
@@ -145,12 +145,12 @@ def _show_written(written: Any, _: Arguments) -> Output:
     path = written["path"]
     yield f"{path} is at version {written['version']}"
     if layer := written.get("overridden_by"):
-        yield Notice(
+        yield StderrNotice(
             f"the node that answered still uses the value of its {layer}; see "
             f"`microos config sources {path}`"
         )
     for fault in written.get("errors", ()):
-        yield Notice(
+        yield StderrNotice(
             f"running programs refuse the value of {fault['path']!r} and keep the last valid "
             f"one: {fault['message']}"
         )
@@ -165,7 +165,7 @@ async def set_value(
     if_version: Version | None = None,
     reason: Reason = "",
     secret: bool = False,
-    caller: Caller,
+    caller: AdminCaller,
 ) -> ConfigWritten:
     """Set the value at PATH. VALUE is JSON, so a text needs double quotes.
 
@@ -192,7 +192,7 @@ async def set_value(
 
     config, deadline = node.config, caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
-        value = await as_stored(node, path, value)
+        value = await restore_stored_types(node, path, value)
     version = await config.set(
         path, value, if_version=if_version, reason=reason, secret=secret, timeout=caller.timeout
     )
@@ -234,7 +234,7 @@ async def delete(
     scope="config:read",
     show=table(
         "version time author deleted reason",
-        time=time_in("time"),
+        time=time_cell("time"),
         deleted=lambda row: row["is_deleted"],
     ),
 )
@@ -256,7 +256,7 @@ async def history(
     "config.diff", scope="config:read", resource="config.history", show=lambda lines, _: lines
 )
 async def diff(
-    node: Node, path: Path, first: KeptVersion, second: KeptVersion | None = None
+    node: Node, path: Path, first: HistoryVersion, second: HistoryVersion | None = None
 ) -> list[str]:
     """Print how the value at PATH differs between version FIRST and SECOND, or the newest one.
 
@@ -275,7 +275,7 @@ async def diff(
                 f"config {path!r} has no version {version} in its history; choose one that "
                 "`microos config history` lists"
             )
-        encoded = msgspec.json.encode(plain(values[version]), order="sorted").decode()
+        encoded = msgspec.json.encode(to_jsonable(values[version]), order="sorted").decode()
         return [] if values[version] is None else msgspec.json.format(encoded).splitlines()
 
     second = second or max(values, default=first)
@@ -294,7 +294,7 @@ async def diff(
 async def rollback(
     node: Node,
     path: Path,
-    version: KeptVersion,
+    version: HistoryVersion,
     *,
     if_version: Version | None = None,
     reason: Reason = "",
@@ -317,13 +317,13 @@ async def rollback(
 @operation(
     "config.audit",
     scope="config:read",
-    show=table("time actor node action target version details", time=time_in("time")),
+    show=table("time actor node action target version details", time=time_cell("time")),
 )
 async def audit(
     node: Node,
     *,
     name: Name = "",
-    author: Annotated[str, Meta(max_length=limits.LABEL_LENGTH), Cli(metavar="NODE")] = "",
+    author: Annotated[str, Meta(max_length=limits.LABEL_LENGTH), CliSyntax(metavar="NODE")] = "",
     since: UnixTime = 0.0,
     limit: AuditLimit = 100,
     offset: Annotated[int, Meta(ge=0, le=limits.AUDIT_RECORDS_MAX)] = 0,
@@ -361,7 +361,7 @@ def _show_sources(sources: Any, arguments: Arguments) -> Output:
 
 @operation("config.sources", scope="config:read", show=_show_sources)
 async def sources(
-    node: Node, path: Annotated[Name, Cli(complete="documents")] = ""
+    node: Node, path: Annotated[Name, CliSyntax(complete="documents")] = ""
 ) -> list[ConfigSource]:
     """List where this node reads its configuration, or the value at PATH in each source.
 

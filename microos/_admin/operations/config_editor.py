@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, Struct, UnsetType
 
 from microos._admin.cluster_view import milliseconds
-from microos._admin.json_edits import as_stored
+from microos._admin.json_edits import restore_stored_types
 from microos._admin.operations.config import Path
 from microos._admin.output import project
 from microos._admin.parameters import Json
@@ -86,7 +86,7 @@ async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
     from microos.config._value import ConfigErrorDetail
 
     try:
-        value = await as_stored(node, path, value)
+        value = await restore_stored_types(node, path, value)
         return DocumentValidation(list(await node.config.check(path, value)))
     except (RejectedError, TypeError) as error:
         return DocumentValidation([ConfigErrorDetail(path, str(error))])

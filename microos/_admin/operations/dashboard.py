@@ -12,8 +12,15 @@ from typing import TYPE_CHECKING, Any, Literal
 from msgspec import Struct, field
 
 from microos._admin.alerts import Alert, alerts_of
-from microos._admin.cluster_view import ClusterView, Period, doubled, health_of, milliseconds, worst
-from microos._admin.registry import Caller, view
+from microos._admin.cluster_view import (
+    ClusterView,
+    Period,
+    health_of,
+    milliseconds,
+    repeat_points,
+    worst_level,
+)
+from microos._admin.registry import AdminCaller, view
 from microos._base.limits import RING_SLOTS
 from microos._security.access import current_identity
 
@@ -129,14 +136,16 @@ class ClusterOverview(Struct):
 
 
 @view("view.overview", "GET /overview", scope="node:read", resource="history")
-async def overview(node: Node, span: Period = 900, *, caller: Caller) -> ClusterOverview:
+async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterOverview:
     """Return the cluster's health, alerts, call totals and latest events."""
     cluster = await ClusterView.with_traffic(caller, span)
     status, calls, alerts = cluster.statistics, cluster.traffic.kinds["rpc"], alerts_of(cluster)
     histories = calls.rates(), calls.error_rates(), calls.quantiles(0.99)
     voters_up = sum(cluster.states.get(name) == "alive" for name in status.voters)
     return ClusterOverview(
-        health=worst(alert.level for alert in alerts) if cluster.services or alerts else "empty",
+        health=worst_level(alert.level for alert in alerts)
+        if cluster.services or alerts
+        else "empty",
         alerts=alerts,
         service_count=len(cluster.services),
         metrics=CallTotals(calls.rate, calls.error_rate, calls.quantile(0.99), *histories),
@@ -201,7 +210,7 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
 
 
 @view("view.metrics", "GET /metrics", scope="node:read", resource="history")
-async def charts(node: Node, span: Period = 900, *, caller: Caller) -> ClusterCharts:
+async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterCharts:
     """Return charts of calls, the store, CPU usage and Raft commits."""
     from statistics import median
 
@@ -209,15 +218,20 @@ async def charts(node: Node, span: Period = 900, *, caller: Caller) -> ClusterCh
     kinds, cpu = cluster.traffic.kinds, cluster.traffic.cpu
 
     def latency(kind: str) -> list[ChartSeries]:
-        return [ChartSeries(f"p{p}", doubled(kinds[kind].quantiles(p / 100))) for p in (50, 90, 99)]
+        return [
+            ChartSeries(f"p{p}", repeat_points(kinds[kind].quantiles(p / 100)))
+            for p in (50, 90, 99)
+        ]
 
     busiest = max(cpu, key=lambda name: cpu[name][-1], default="")
     usage = [
-        ChartSeries("median", doubled([median(each) for each in zip(*cpu.values(), strict=True)])),
-        ChartSeries(f"highest: {busiest}", doubled(cpu.get(busiest, []))),
+        ChartSeries(
+            "median", repeat_points([median(each) for each in zip(*cpu.values(), strict=True)])
+        ),
+        ChartSeries(f"highest: {busiest}", repeat_points(cpu.get(busiest, []))),
     ]
-    errors = ChartSeries("errors", doubled(kinds["rpc"].error_rates()), is_error=True)
-    rates = ChartSeries("calls", doubled(kinds["rpc"].rates()))
+    errors = ChartSeries("errors", repeat_points(kinds["rpc"].error_rates()), is_error=True)
+    rates = ChartSeries("calls", repeat_points(kinds["rpc"].rates()))
     drawn = [
         Chart("calls.duration", "ms", "Call latency, all services", latency("rpc")),
         Chart("calls.errors", "ratio", "Error rate, all services", [errors]),
@@ -230,7 +244,7 @@ async def charts(node: Node, span: Period = 900, *, caller: Caller) -> ClusterCh
 
 
 @view("view.changes", "GET /changes", scope="node:read", resource="status", readers=64)
-async def follow_changes(node: Node, *, caller: Caller) -> AsyncIterator[list[str]]:
+async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[list[str]]:
     """Stream the first path segments, such as `nodes`, whose responses have changed.
 
     The first message is empty. Traffic changes continually, so it is reported every two seconds.

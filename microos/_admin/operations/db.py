@@ -17,8 +17,8 @@ from microos._admin.cluster_view import (
     rates_of,
 )
 from microos._admin.output import json_text, table, value_only
-from microos._admin.parameters import PAGE_SIZE, Cli, Json, Ttl, Version, parse_label
-from microos._admin.registry import GROUPS, Caller, operation, view
+from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
+from microos._admin.registry import GROUPS, AdminCaller, operation, view
 from microos._base import limits
 
 if TYPE_CHECKING:
@@ -38,14 +38,14 @@ def _parse_condition(text: str) -> tuple[str, Any]:
         return field, value
 
 
-Name = Annotated[str, Meta(max_length=limits.SERVICE_NAME_LENGTH), Cli(complete="databases")]
+Name = Annotated[str, Meta(max_length=limits.SERVICE_NAME_LENGTH), CliSyntax(complete="databases")]
 DatabaseName = Annotated[Name, Meta(min_length=1)]
-TableName = Annotated[DatabaseName, Cli(complete="tables")]
+TableName = Annotated[DatabaseName, CliSyntax(complete="tables")]
 RecordId = Annotated[str, Meta(min_length=1)]
-Conditions = Annotated[Mapping[str, Any], Cli(metavar="FIELD=VALUE", parse=_parse_condition)]
+Conditions = Annotated[Mapping[str, Any], CliSyntax(metavar="FIELD=VALUE", parse=_parse_condition)]
 
 
-class TableFields(Struct):
+class TableSchema(Struct):
     table: str
     fields: Mapping[str, str]
 
@@ -82,10 +82,10 @@ async def databases(node: Node) -> list[ServedBy]:
     command=None,
     show=table("table fields", fields=lambda row: list(map(":".join, row["fields"].items()))),
 )
-async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[TableFields]:
+async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[TableSchema]:
     """List the tables of a database with their indexed fields."""
     fields = await node.db.tables(database, timeout=timeout)
-    return [TableFields(name, fields[name]) for name in sorted(fields)]
+    return [TableSchema(name, fields[name]) for name in sorted(fields)]
 
 
 @operation(
@@ -115,7 +115,7 @@ async def search(
     table: TableName,
     where: Conditions = {},
     *,
-    order_by: Annotated[str, Cli(metavar="FIELD")] = "",
+    order_by: Annotated[str, CliSyntax(metavar="FIELD")] = "",
     reverse: bool = False,
     limit: Annotated[int, Meta(ge=1)] = 10,
     timeout: float,
@@ -230,7 +230,9 @@ class DatabaseTraffic(CallRates):
 
 
 @view("db.traffic", "GET /databases", scope="db:read", resource="db.search")
-async def list_traffic(node: Node, span: Period = 900, *, caller: Caller) -> list[DatabaseTraffic]:
+async def list_traffic(
+    node: Node, span: Period = 900, *, caller: AdminCaller
+) -> list[DatabaseTraffic]:
     """Return the health and traffic of every database."""
     cluster, servers = await ClusterView.with_traffic(caller, span), node.db.all()
     rows = []

@@ -14,13 +14,13 @@ from microos._admin.output import Output, json_text, local_time, project, table
 from microos._admin.parameters import (
     HIDDEN,
     WAIT_MAX,
-    Cli,
+    CliSyntax,
     Json,
     UnixTime,
     parse_duration,
     parse_label,
 )
-from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown
 from microos.errors import UnavailableError, UncertainError
@@ -66,8 +66,8 @@ def _format_size(size: int) -> str:
 
 
 Position = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-TopicName = Annotated[str, Cli(complete="topics")]
-Size = Annotated[int, Meta(ge=0), Cli(metavar="SIZE", parse=_parse_size)]
+TopicName = Annotated[str, CliSyntax(complete="topics")]
+Size = Annotated[int, Meta(ge=0), CliSyntax(metavar="SIZE", parse=_parse_size)]
 
 
 class MessagePublished(Struct):
@@ -117,9 +117,9 @@ async def publish_message(node: Node, topic: TopicName, message: Json) -> Messag
 )
 async def subscribe(
     node: Node,
-    patterns: Annotated[tuple[str, ...], Cli(metavar="PATTERN")],
+    patterns: Annotated[tuple[str, ...], CliSyntax(metavar="PATTERN")],
     *,
-    group: Annotated[str, Cli(metavar="NAME")] = "",
+    group: Annotated[str, CliSyntax(metavar="NAME")] = "",
 ) -> AsyncIterator[MessageReceived]:
     """Print each message to the topics that match PATTERN, until Ctrl-C.
 
@@ -155,7 +155,7 @@ async def publish(
     )
 
 
-def _sendable(event: Event[Any], caller: Caller) -> Event[Any]:
+def _sendable(event: Event[Any], caller: AdminCaller) -> Event[Any]:
     """Replace a value by its JSON text if it has an integer that is too large for MessagePack."""
     if caller.sends_json:
         return event
@@ -187,7 +187,7 @@ async def tail(
     since: UnixTime | None = None,
     key: Annotated[str, HIDDEN] = "",
     after: Annotated[Position | None, HIDDEN] = None,
-    caller: Caller,
+    caller: AdminCaller,
 ) -> AsyncIterator[Event[Any]]:
     """Print new events, until Ctrl-C.
 
@@ -213,14 +213,14 @@ async def search(
     topic: TopicName = "**",
     *,
     key: str = "",
-    origin: Annotated[str, Cli(metavar="NAME")] = "",
+    origin: Annotated[str, CliSyntax(metavar="NAME")] = "",
     since: UnixTime = 0.0,
     until: UnixTime = 0.0,
     after: Annotated[Position | None, HIDDEN] = None,
     # The command requests one more than it prints, to learn whether there are more.
     limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
-    caller: Caller,
+    caller: AdminCaller,
 ) -> AsyncIterator[Event[Any]]:
     """Print events that are still kept, the oldest first.
 
@@ -251,7 +251,7 @@ async def search(
 
 @operation("event.chain", scope="event:read", show=_show_event)
 async def chain(
-    node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: Caller
+    node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: AdminCaller
 ) -> AsyncIterator[Event[Any]]:
     """Print all events with KEY, of all topics, the oldest first.
 
@@ -301,7 +301,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
 async def delete_group(
     node: Node,
     group: Annotated[
-        str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH), Cli(complete="groups")
+        str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH), CliSyntax(complete="groups")
     ],
     *,
     timeout: float,
@@ -329,11 +329,11 @@ async def set_retention(
     node: Node,
     *,
     seconds: Annotated[
-        float, Meta(ge=0.0, le=WAIT_MAX), Cli("--max-age", "DURATION", parse_duration)
+        float, Meta(ge=0.0, le=WAIT_MAX), CliSyntax("--max-age", "DURATION", parse_duration)
     ]
     | None = None,
     size: Size | None = None,
-    quotas: Annotated[Mapping[str, Size], Cli("--quota", "TOPIC=SIZE", _parse_quota)] = {},
+    quotas: Annotated[Mapping[str, Size], CliSyntax("--quota", "TOPIC=SIZE", _parse_quota)] = {},
     timeout: float,
 ) -> RetentionPolicy:
     """Change how long, and how many, events are kept. Without options, print the current values.
@@ -364,7 +364,7 @@ class NewEvent(Struct):
 @view(
     "event.batch", "POST /events", scope="event:write", resource="event.publish", cloudevents=True
 )
-async def publish_batch(node: Node, events: list[NewEvent], *, caller: Caller) -> None:
+async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCaller) -> None:
     """Store events. After an uncertain failure it is safe to repeat them, because they have ids."""
     from microos._telemetry.span_recorder import span
 

@@ -9,8 +9,8 @@ from msgspec import Meta, Struct
 
 from microos._admin.cluster_view import CallRates, ClusterView, Period, rates_of
 from microos._admin.output import json_text, value_only
-from microos._admin.parameters import PAGE_SIZE, Cli, Json, Ttl
-from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
+from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
 
 if TYPE_CHECKING:
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 GROUPS["kv"] = "Read and change keys of the replicated store."
 
 BucketName = Annotated[
-    str, Meta(min_length=1, max_length=limits.KV_BUCKET_LENGTH), Cli(complete="buckets")
+    str, Meta(min_length=1, max_length=limits.KV_BUCKET_LENGTH), CliSyntax(complete="buckets")
 ]
 Key = Annotated[str, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
-KeyVersion = Annotated[str, Meta(pattern=r"^[0-9]{1,39}$"), Cli(metavar="VERSION")]
+KeyVersion = Annotated[str, Meta(pattern=r"^[0-9]{1,39}$"), CliSyntax(metavar="VERSION")]
 """Decimal digits, because neither MessagePack nor JavaScript has 128-bit integers."""
 
 WRITTEN = "{bucket} {key} is at version {version}"
@@ -249,7 +249,7 @@ class StoreSummary(CallRates):
 
 
 @view("kv.summary", "GET /store", scope="kv:read", resource="kv.get")
-async def summarize(node: Node, span: Period = 900, *, caller: Caller) -> StoreSummary:
+async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
     """Return the replication state, traffic and buckets of the store."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
     alive = {member.node for member in cluster.members if cluster.states[member.name] == "alive"}

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from microos._admin.output import table, time_in
-from microos._admin.parameters import HIDDEN, Cli, Ttl
-from microos._admin.registry import Caller, operation
+from microos._admin.output import table, time_cell
+from microos._admin.parameters import HIDDEN, CliSyntax, Ttl
+from microos._admin.registry import AdminCaller, operation
 from microos._base import limits
 
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.sync._messages import LockOwner
 
-LockName = Annotated[str, Meta(max_length=limits.LOCK_NAME_LENGTH), Cli(complete="locks")]
+LockName = Annotated[str, Meta(max_length=limits.LOCK_NAME_LENGTH), CliSyntax(complete="locks")]
 
 
 class LockHeld(Struct):
@@ -35,7 +35,7 @@ async def hold(
     limit: Annotated[int, Meta(ge=1)] = 1,
     shared: bool = False,
     elect: Annotated[bool, HIDDEN] = False,
-    caller: Caller,
+    caller: AdminCaller,
 ) -> AsyncIterator[LockHeld]:
     """Run COMMAND while holding the lock NAME; exit with the exit code of COMMAND.
 
@@ -71,7 +71,7 @@ async def hold(
     scope="lock:read",
     http="GET /locks",
     local=True,
-    show=table("namespace name node since waiters token", since=time_in("since")),
+    show=table("namespace name node since waiters token", since=time_cell("since")),
 )
 async def owners(node: Node, name: LockName = "") -> list[LockOwner]:
     """List the owners of all locks, or of the lock NAME, and how many others wait.

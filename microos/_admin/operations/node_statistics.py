@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from msgspec import Struct
 
 from microos._admin.cluster_view import ClusterView, Period, milliseconds
-from microos._admin.registry import Caller, view
+from microos._admin.registry import AdminCaller, view
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -43,7 +43,7 @@ class NodeDetail(Struct):
 
 
 @view("view.nodes", "GET /nodes", scope="node:read", resource="members")
-async def list_nodes(node: Node, span: Period = 900, *, caller: Caller) -> list[NodeDetail]:
+async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster, ring = await ClusterView.with_traffic(caller, span), node.kv._ring()
     zones = {member.node: member.zone for member in ring.members}
@@ -115,7 +115,7 @@ class RaftGroupLag(Struct):
 
 
 @view("view.raft", "GET /raft", scope="node:read", resource="status")
-async def raft_group(node: Node, span: Period = 900, *, caller: Caller) -> RaftGroupLag:
+async def raft_group(node: Node, span: Period = 900, *, caller: AdminCaller) -> RaftGroupLag:
     """Return the voters and learners of the Raft group, with their replication lag."""
     cluster = await ClusterView.with_traffic(caller, span)
     status, reports = cluster.statistics, cluster.traffic.reports.nodes

@@ -8,8 +8,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from microos._admin.operations.accounts import AccountSummary, list_accounts
-from microos._admin.output import Output, TextTable, missing, project, table, time_in
-from microos._admin.parameters import AuditLimit, Cli, UnixTime
+from microos._admin.output import Output, TextTable, missing_notice, project, table, time_cell
+from microos._admin.parameters import AuditLimit, CliSyntax, UnixTime
 from microos._admin.registry import GROUPS, Arguments, operation, operations, view
 from microos._security.access import (
     ADMIN,
@@ -45,7 +45,7 @@ GROUPS["policy"] = """Decide who may call what, and who may use which data.
     everything else in this operation needs a rule as well.
     """
 
-Source = Annotated[str, Cli(metavar="SERVICE")]
+Source = Annotated[str, CliSyntax(metavar="SERVICE")]
 
 
 class PolicyRule(Struct):
@@ -227,8 +227,8 @@ async def explain(
 
 def _show_denials(report: Any, _: Arguments) -> Output:
     columns = "count last resource account source enforced why"
-    yield TextTable(report["refusals"], columns, last=time_in("last"))
-    yield from missing(report["missing"])
+    yield TextTable(report["refusals"], columns, last=time_cell("last"))
+    yield from missing_notice(report["missing"])
 
 
 @operation("policy.denials", scope="policy:read", show=_show_denials)
@@ -252,7 +252,7 @@ async def denials(node: Node, *, timeout: float) -> FoundRefusals:
 @operation(
     "audit",
     scope=ADMIN_READ,
-    show=table("time actor node action target details", time=time_in("time")),
+    show=table("time actor node action target details", time=time_cell("time")),
 )
 async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -> list[AuditRecord]:
     """List who has changed accounts, rules and config, and who has logged in, newest first.

@@ -15,12 +15,12 @@ from microos._admin.cluster_view import (
     ClusterView,
     HealthLevel,
     Period,
-    doubled,
     rates_of,
+    repeat_points,
 )
 from microos._admin.operations.dashboard import ChartAnnotation, annotations_of
 from microos._admin.output import project
-from microos._admin.registry import Caller, view
+from microos._admin.registry import AdminCaller, view
 from microos.errors import RejectedError
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class ServiceMap(Struct):
 
 
 @view("view.service_map", "GET /service-map", scope="node:read", resource="history")
-async def service_map(node: Node, span: Period = 900, *, caller: Caller) -> ServiceMap:
+async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) -> ServiceMap:
     """Return the services and the calls between them."""
     cluster = await ClusterView.with_traffic(caller, span)
     traffic, entries = cluster.traffic, []
@@ -71,7 +71,9 @@ class ServiceTraffic(CallHistory):
 
 
 @view("view.services", "GET /services", scope="service:read", resource="services")
-async def list_traffic(node: Node, span: Period = 900, *, caller: Caller) -> list[ServiceTraffic]:
+async def list_traffic(
+    node: Node, span: Period = 900, *, caller: AdminCaller
+) -> list[ServiceTraffic]:
     """Return the health and traffic of every service."""
     cluster = await ClusterView.with_traffic(caller, span)
     return [_traffic_of(cluster, name) for name in cluster.services]
@@ -125,7 +127,9 @@ class ServiceDetail(ServiceTraffic):
 
 
 @view("view.service", "GET /services/{name}", scope="service:read", resource="services")
-async def describe(node: Node, name: str, span: Period = 900, *, caller: Caller) -> ServiceDetail:
+async def describe(
+    node: Node, name: str, span: Period = 900, *, caller: AdminCaller
+) -> ServiceDetail:
     """Return the traffic of one service by instance, by endpoint and by caller."""
     cluster = await ClusterView.with_traffic(caller, span)
     if name not in cluster.services:
@@ -157,7 +161,9 @@ async def describe(node: Node, name: str, span: Period = 900, *, caller: Caller)
         endpoints=endpoints,
         callers=[edge for edge in traffic.edges if edge.to == name],
         dependencies=[edge for edge in traffic.edges if edge.source == name],
-        latency={f"p{p}": doubled(traffic.of_service(name).quantiles(p / 100)) for p in (50, 99)},
+        latency={
+            f"p{p}": repeat_points(traffic.of_service(name).quantiles(p / 100)) for p in (50, 99)
+        },
         annotations=annotations_of(cluster),
         alerts=[alert for alert in alerts_of(cluster) if alert.id in subjects],
     )

@@ -10,17 +10,17 @@ from msgspec import Meta, Struct
 
 from microos._admin.output import (
     Acknowledged,
-    Notice,
     Output,
     Renderer,
+    StderrNotice,
     TextTable,
     json_text,
-    missing,
+    missing_notice,
     project,
     table,
-    time_in,
+    time_cell,
 )
-from microos._admin.parameters import Cli, EndpointName, Json, ServiceName, UnixTime
+from microos._admin.parameters import CliSyntax, EndpointName, Json, ServiceName, UnixTime
 from microos._admin.registry import Arguments, operation
 from microos._base import limits
 from microos.errors import RejectedError
@@ -77,7 +77,7 @@ def _catalog(columns: str) -> Renderer:
     def show(rows: Any, _: Arguments) -> Output:
         yield TextTable(rows, columns)
         if any(row["stale"] for row in rows):
-            yield Notice("the node has lost contact with most members; this may be outdated")
+            yield StderrNotice("the node has lost contact with most members; this may be outdated")
 
     return show
 
@@ -123,7 +123,7 @@ def _show_changes(changes: Any, _: Arguments) -> Output:
         for each in changes
     ]
     columns = "time change service name version address state health"
-    yield TextTable(rows, columns, time=time_in("time", "%H:%M:%S"))
+    yield TextTable(rows, columns, time=time_cell("time", "%H:%M:%S"))
 
 
 @operation("changes", scope="service:read", command=None, show=_show_changes)
@@ -163,7 +163,7 @@ def _show_health(report: Any, _: Arguments) -> Output:
     yield TextTable(report["services"], "service health passing warning critical")
     if failed := [check for check in report["checks"] if check["state"] != "passing"]:
         yield TextTable(failed, "service check node state note", check=lambda row: row["name"])
-    yield from missing(report["missing"])
+    yield from missing_notice(report["missing"])
 
 
 @operation("health", scope="service:read", show=_show_health)
@@ -185,12 +185,12 @@ async def health(node: Node, service: ServiceName = "", *, timeout: float) -> He
 async def call(
     node: Node,
     endpoint: EndpointName,
-    arguments: Annotated[tuple[Json, ...], Cli(metavar="ARGUMENT")] = (),
+    arguments: Annotated[tuple[Json, ...], CliSyntax(metavar="ARGUMENT")] = (),
     *,
     idempotent: bool = False,
-    on: Annotated[str, Cli(metavar="NAME", complete="members")] | None = None,
-    version: Annotated[str, Cli(metavar="VERSION")] | None = None,
-    labels: Annotated[Mapping[str, str], Cli("--label")] = {},
+    on: Annotated[str, CliSyntax(metavar="NAME", complete="members")] | None = None,
+    version: Annotated[str, CliSyntax(metavar="VERSION")] | None = None,
+    labels: Annotated[Mapping[str, str], CliSyntax("--label")] = {},
     fallback: Literal["none", "any"] = "none",
     timeout: float,
 ) -> AsyncIterator[Json]:
@@ -251,7 +251,7 @@ async def split(
 
 def _show_ranking(ranked: Any, arguments: Arguments) -> Output:
     if not ranked:
-        yield Notice(f"no instance of {arguments['endpoint'].rpartition('.')[0]} is known")
+        yield StderrNotice(f"no instance of {arguments['endpoint'].rpartition('.')[0]} is known")
     yield TextTable(ranked, "node version zone score reasons")
 
 

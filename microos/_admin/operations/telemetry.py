@@ -8,9 +8,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from microos._admin.output import Notice, Output, TextTable, missing, project, table, time_in
-from microos._admin.parameters import HIDDEN, Cli, ServiceName, UnixTime
-from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
+from microos._admin.output import (
+    Output,
+    StderrNotice,
+    TextTable,
+    missing_notice,
+    project,
+    table,
+    time_cell,
+)
+from microos._admin.parameters import HIDDEN, CliSyntax, ServiceName, UnixTime
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown
 
@@ -68,7 +76,7 @@ async def logs(
     on: Annotated[str, HIDDEN] = "",
     level: Level = "info",
     text: str = "",
-    trace: Annotated[str, Cli(metavar="ID")] = "",
+    trace: Annotated[str, CliSyntax(metavar="ID")] = "",
     after: Annotated[Mapping[str, float], HIDDEN] = {},
     limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
     timeout: float,
@@ -109,7 +117,7 @@ async def tail_logs(
     trace: str = "",
     since: UnixTime | None = None,
     *,
-    caller: Caller,
+    caller: AdminCaller,
 ) -> AsyncIterator[Line]:
     """Stream the log lines of all nodes, from now on or since a given time."""
     filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
@@ -137,7 +145,7 @@ async def set_level(
     logger: Annotated[str, Meta(min_length=1, max_length=limits.CONFIG_PATH_LENGTH)],
     level: Literal[Level, "default"],
     *,
-    seconds: Annotated[float, Meta(gt=0.0), Cli("--for")] | None = None,
+    seconds: Annotated[float, Meta(gt=0.0), CliSyntax("--for")] | None = None,
     timeout: float,
 ) -> LogLevelSet:
     """Set the LEVEL of a Python LOGGER, and of those below it, in all processes.
@@ -164,7 +172,7 @@ async def list_metrics(node: Node) -> list[MetricDescription]:
 def _show_total(total: Any, _: Arguments) -> Output:
     quantiles = "".join(f" {key}={total[key]:.4g}" for key in ("p50", "p90", "p99") if key in total)
     yield f"{total['value']:.15g}{quantiles}"
-    yield from missing(total["missing"])
+    yield from missing_notice(total["missing"])
 
 
 @operation("metrics.cluster", scope="metrics:read", command=None, show=_show_total)
@@ -193,11 +201,11 @@ def _show_traces(matches: Any, _: Arguments) -> Output:
     yield TextTable(
         matches["traces"],
         "time id ms name node error",
-        time=time_in("time", "%H:%M:%S"),
+        time=time_cell("time", "%H:%M:%S"),
         ms=lambda row: f"{row['duration'] * 1000:.1f}",
         error=lambda row: row.get("error", "")[:ERROR_WIDTH],
     )
-    yield from missing(matches["missing"])
+    yield from missing_notice(matches["missing"])
 
 
 @operation("traces", scope="trace:read", http="GET /traces", show=_show_traces)
@@ -244,7 +252,7 @@ async def search_traces(
 def _show_trace(trace: Any, arguments: Arguments) -> Output:
     rows = trace["spans"]
     if not rows:
-        yield Notice(f"no node knows the trace {arguments['id']}; it may be too old")
+        yield StderrNotice(f"no node knows the trace {arguments['id']}; it may be too old")
     # An error passes through all callers, so only its origin is shown.
     passed_on = {row["span"].get("parent") for row in rows if row["span"].get("error")}
     width = max((len(row["span"]["node"]) for row in rows), default=0)
@@ -260,7 +268,7 @@ def _show_trace(trace: Any, arguments: Arguments) -> Output:
             notes.append(span["error"])
         for note in notes:
             yield shown(f"{'':>23}{'':<{width}}  {indent}  {note}")
-    yield from missing(trace["missing"])
+    yield from missing_notice(trace["missing"])
 
 
 @operation(
