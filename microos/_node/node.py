@@ -206,8 +206,8 @@ class Node(Handle):
         self._host.serve([service])
         own = HandlerRunner(SameLoopAdapter(), None)
         clock = self._kernel.runtime.clock
-        self.monitor._checks.add(bind_checks([service], program=own, threads=own, clock=clock))
-        tasks = bind_leader_tasks([service], program=own, threads=own, clock=clock)
+        self.monitor._checks.add(bind_checks([service], application=own, threads=own, clock=clock))
+        tasks = bind_leader_tasks([service], application=own, threads=own, clock=clock)
         LeaderTasks(self._kernel, self.sync, tasks)
 
     def _portal_queues(self) -> tuple[QueueStatistics, ...]:

@@ -206,7 +206,7 @@ class CircuitPermit:
 
     __slots__ = ("_circuit", "_circuits", "_generation", "_node")
 
-    def __init__(self, circuits: "Circuits", node: str, circuit: Circuit) -> None:
+    def __init__(self, circuits: "EndpointCircuits", node: str, circuit: Circuit) -> None:
         self._circuits = circuits
         self._node = node
         self._circuit: Circuit | None = circuit

@@ -374,7 +374,7 @@ class CallDispatcher:
         except MicroosError as error:
             if waiter not in self._hedges:
                 raise
-            return await self._hedges[waiter].response(error)
+            return await self._hedges[waiter].wait_for_response(error)
         finally:
             del self._hedgeable[waiter]
             if waiter in self._hedges:

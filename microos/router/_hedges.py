@@ -147,7 +147,7 @@ class HedgedRequest:
         retry_state.failed(attempt.node, outcome)
         return True
 
-    async def response(self, error: MicroosError) -> ResponseFrame:
+    async def wait_for_response(self, error: MicroosError) -> ResponseFrame:
         """Return the answer to a hedge, after the request has ended with `error`.
 
         Raises:

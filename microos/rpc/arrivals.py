@@ -18,7 +18,7 @@ from microos._base import limits
 from microos.errors import RemoteProtocolError
 from microos.rpc.messages import CallFrame, ChunkFrame, ResponseFrame
 
-FirstFrame = TypeVar("First", CallFrame, ResponseFrame)
+FirstFrame = TypeVar("FirstFrame", CallFrame, ResponseFrame)
 
 
 class ReassemblyStatus(Enum):

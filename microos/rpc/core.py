@@ -271,7 +271,7 @@ class RpcConnection:
     def has_queued_responses(self) -> bool:
         return bool(self._queued_responses)
 
-    def answer(
+    def respond(
         self,
         id: int,
         body: bytes,

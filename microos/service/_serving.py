@@ -121,8 +121,8 @@ ID_BYTES = 6
 def serve_endpoints(
     services: Iterable[Service],
     *,
-    application: "Runner",
-    threads: "Runner",
+    application: "HandlerRunner",
+    threads: "HandlerRunner",
     clock: Clock,
     observe: Callable[[str, object], None],
     entropy: Callable[[int], bytes],

@@ -70,7 +70,7 @@ def test_requests_wait_their_turn_and_nested_calls_find_a_thread(
 
 
 def test_a_node_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "ANSWER_TIMEOUT", 0.05)
+    monkeypatch.setattr(threads, "RESPONSE_TIMEOUT", 0.05)
     release = threading.Event()
 
     with blocking.open(settings=microos.Settings.local()) as node:

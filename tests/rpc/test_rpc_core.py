@@ -65,7 +65,7 @@ def test_a_call_is_answered() -> None:
     )
 
     call = incoming(pair.deliver_to_b())
-    pair.b.core.answer(call.id, b"answer", LOAD)
+    pair.b.core.respond(call.id, b"answer", LOAD)
 
     assert call == CallArrived(id, "s.f", b"question", 101.0, 2, {"k": "v"})
     assert pair.deliver_to_a() == [ResponseFrame(id, LOAD, 0, b"answer")]
@@ -93,7 +93,7 @@ def test_both_sides_may_use_the_same_ids() -> None:
     pair.a.core.receive(pair.b.core.take().frames[0], 100.0)
     pair.b.core.receive(pair.a.core.take().frames[0], 100.0)
 
-    pair.a.core.answer(1, b"from b, answered", None)
+    pair.a.core.respond(1, b"from b, answered", None)
     pair.b.core.receive(pair.a.core.take().frames[0], 100.0)
 
     assert pair.b.core.take().events[1:] == [ResponseFrame(1, None, 0, b"from b, answered")]
@@ -106,7 +106,7 @@ def test_answers_may_arrive_in_any_order() -> None:
     pair.deliver_to_b()
 
     for id in reversed(ids):
-        pair.b.core.answer(id, b"%d" % id, None)
+        pair.b.core.respond(id, b"%d" % id, None)
 
     assert pair.deliver_to_a() == [ResponseFrame(id, None, 0, b"%d" % id) for id in reversed(ids)]
 
@@ -116,8 +116,8 @@ def test_only_the_first_answer_is_sent() -> None:
     pair.call()
     id = incoming(pair.deliver_to_b()).id
 
-    pair.b.core.answer(id, b"first", None)
-    pair.b.core.answer(id, b"second", None)
+    pair.b.core.respond(id, b"first", None)
+    pair.b.core.respond(id, b"second", None)
     pair.b.core.fail(id, RejectedError("third"), None)
 
     assert pair.deliver_to_a() == [ResponseFrame(id, None, 0, b"first")]
@@ -160,7 +160,7 @@ def test_calls_above_the_limit_wait_for_a_slot_until_their_deadline() -> None:
     failure = failed(pair.wake(pair.a, 102.0))
     pair.a.core.cancel(cancelled)
     assert pair.deliver_to_b() == []
-    pair.b.core.answer(ids[0], b"", None)
+    pair.b.core.respond(ids[0], b"", None)
     pair.deliver_to_a()
 
     assert (failure.id, type(failure.error)) == (impatient, OverloadedError)
@@ -202,7 +202,7 @@ def test_a_peer_that_calls_without_reading_its_responses_is_cut_off() -> None:
     def flood() -> None:
         for id in range(1, 3 * limits.RPC_CALLS_MAX):
             core.receive(encode(CallFrame(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
-            core.answer(id, LONG, None)
+            core.respond(id, LONG, None)
 
     with pytest.raises(RemoteProtocolError, match="has not read"):
         flood()
@@ -282,7 +282,7 @@ def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
     id = incoming(pair.deliver_to_b()).id
 
     assert pair.wake(pair.b, 101.02) == [CallCancelled(id, CancelReason.DEADLINE)]
-    pair.b.core.answer(id, b"too late", None)
+    pair.b.core.respond(id, b"too late", None)
     pair.b.core.fail(id, RejectedError("too late"), None)
 
     assert pair.b.core.take() is NOTHING
@@ -303,7 +303,7 @@ def test_an_answer_after_the_deadline_but_before_wake_counts() -> None:
     pair = Pair()
     id = pair.call(timeout=1.0)
     pair.deliver_to_b()
-    pair.b.core.answer(id, b"just", None)
+    pair.b.core.respond(id, b"just", None)
 
     pair.now = 101.005
 
@@ -333,7 +333,7 @@ def test_an_answer_to_a_cancelled_call_is_dropped() -> None:
     pair.deliver_to_b()
 
     pair.a.core.cancel(id)
-    pair.b.core.answer(id, b"late", LOAD)
+    pair.b.core.respond(id, b"late", LOAD)
 
     assert pair.deliver_to_a() == pair.deliver_to_b() == []
 
@@ -361,7 +361,7 @@ def test_bodies_of_all_sizes_arrive_complete(size: int) -> None:
     id = pair.call(body)
 
     call = incoming(pair.deliver_to_b())
-    pair.b.core.answer(id, body[::-1], LOAD)
+    pair.b.core.respond(id, body[::-1], LOAD)
 
     assert call.body == body
     assert pair.deliver_to_a() == [ResponseFrame(id, LOAD, 0, body[::-1])]
@@ -398,7 +398,7 @@ def test_a_result_that_is_too_large_fails_its_call() -> None:
     pair.call()
     id = incoming(pair.deliver_to_b()).id
 
-    pair.b.core.answer(id, b"x" * (limits.RPC_BODY_MAX + 1), LOAD)
+    pair.b.core.respond(id, b"x" * (limits.RPC_BODY_MAX + 1), LOAD)
 
     failure = failed(pair.deliver_to_a())
     assert type(failure.error) is RemoteError
@@ -476,7 +476,7 @@ def test_a_call_whose_answer_lost_a_chunk_is_uncertain() -> None:
     pair = Pair()
     id = pair.call()
     pair.deliver_to_b()
-    pair.b.core.answer(id, LONG, LOAD)
+    pair.b.core.respond(id, LONG, LOAD)
     effects = drain(pair.b.core)
 
     pair.a.core.receive(effects.frames[0], 100.0)
@@ -540,7 +540,7 @@ def test_an_answer_that_could_not_be_sent_is_dropped() -> None:
     pair = Pair()
     pair.call()
     pair.deliver_to_b()
-    pair.b.core.answer(1, LONG, None)
+    pair.b.core.respond(1, LONG, None)
     effects = drain(pair.b.core)
 
     for frame in effects.frames:
@@ -618,7 +618,7 @@ def test_an_id_may_be_reused_after_its_call() -> None:
     core = RpcConnection(count(1))
     call = encode(CallFrame(1, "s.f", 9000, 1, None, 0, b""))
     core.receive(call, 100.0)
-    core.answer(1, b"", None)
+    core.respond(1, b"", None)
 
     core.receive(call, 100.0)
 

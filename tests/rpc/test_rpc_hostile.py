@@ -65,7 +65,7 @@ class Victim:
             self.core.call("s.f", b"", deadline=self.now + 0.05, now=self.now)
         for event in self.core.take().events:
             if isinstance(event, CallArrived) and choice == 1:
-                self.core.answer(event.id, b"x" * 9, None)
+                self.core.respond(event.id, b"x" * 9, None)
             elif isinstance(event, CallArrived) and choice == 2:
                 self.core.fail(event.id, RejectedError("no"), None)
         if choice == 3:

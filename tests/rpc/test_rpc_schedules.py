@@ -126,7 +126,7 @@ class Walk:
         if end.handlers:
             id = self.random.choice(list(end.handlers))
             body = padded(b"re:" + end.handlers.pop(id), self.random.choice(SIZES))
-            end.side.core.answer(id, body, LoadReport(len(end.handlers), 1))
+            end.side.core.respond(id, body, LoadReport(len(end.handlers), 1))
 
     def fail(self, end: End, other: End) -> None:
         self.take(end, other)

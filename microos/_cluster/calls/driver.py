@@ -506,7 +506,7 @@ class CallDriver:
                 )
             else:
                 if body is not None:
-                    peer.connection.answer(call.id, body, None)
+                    peer.connection.respond(call.id, body, None)
             return
         handler = self._handlers.get(call.endpoint)
         if handler is None:

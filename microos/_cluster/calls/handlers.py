@@ -147,9 +147,9 @@ class HandlerRunner:
         if failure is not None:
             peer.connection.fail(call.id, failure, load)
         elif type(result) is bytes:
-            peer.connection.answer(call.id, result, load)
+            peer.connection.respond(call.id, result, load)
         elif isinstance(result, HandlerResponse):
-            peer.connection.answer(call.id, result.body, load, result.metadata)
+            peer.connection.respond(call.id, result.body, load, result.metadata)
         self._pump_soon(peer)
 
     def rejection(self, endpoint: str) -> UnavailableError:

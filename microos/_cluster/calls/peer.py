@@ -66,7 +66,7 @@ class DeferredResponder:
         self._id = id
 
     def __call__(self, body: bytes) -> None:
-        self.peer.connection.answer(self._id, body, None)
+        self.peer.connection.respond(self._id, body, None)
         self._pump(self.peer)
 
 
