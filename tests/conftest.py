@@ -101,7 +101,7 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     """Adapt internal delays to tests that open several real nodes on a busy machine."""
     # These delays batch the rebalancing of large stores. They would add a second to each join and
     # each departure of a member.
-    monkeypatch.setattr("microos.kv._driver.REPORT_GAP", 0.02)
-    monkeypatch.setattr("microos.ring.planner.SETTLE_GAP", 0.02)
+    monkeypatch.setattr("microos.kv._driver.REPORT_INTERVAL_MIN", 0.02)
+    monkeypatch.setattr("microos.ring.planner.SETTLE_INTERVAL", 0.02)
     # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
     monkeypatch.setattr("microos._node.open.CONNECT_TIMEOUT", 60.0)

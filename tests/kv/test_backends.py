@@ -129,7 +129,7 @@ async def test_buckets_in_memory_conform() -> None:
 async def test_a_scan_reads_a_limited_number_of_values_at_a_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "KV_TOGETHER_MAX", 10)
+    monkeypatch.setattr(limits, "KV_BULK_KEYS", 10)
     buckets = memory.MemoryBuckets()
     names = {f"{n:02}": n for n in range(25)}
     await buckets.bucket("things", int).put_many(names)

@@ -165,7 +165,11 @@ def joining() -> tuple[Harness, int]:
 def test_fill_ends_after_enough_sources_and_a_wait_for_the_others() -> None:
     harness, slot = joining()
     harness.wait(0.0)
-    assert harness.kinds() == [("Compare", "a"), ("Compare", "b"), ("Compare", "c")]
+    assert harness.kinds() == [
+        ("CompareDigestsRequest", "a"),
+        ("CompareDigestsRequest", "b"),
+        ("CompareDigestsRequest", "c"),
+    ]
     harness.answer(compared(slot))
     harness.answer(compared(slot))
     assert not harness.replica.is_whole(slot)
@@ -181,7 +185,7 @@ def test_fill_does_not_wait_for_extra_sources_that_are_down() -> None:
     harness, slot = joining()
     harness.up = "abd"
     harness.wait(0.0)
-    assert harness.kinds() == [("Compare", "a"), ("Compare", "b")]
+    assert harness.kinds() == [("CompareDigestsRequest", "a"), ("CompareDigestsRequest", "b")]
 
     harness.answer(compared(slot))
     assert not harness.replica.is_whole(slot)
@@ -211,7 +215,7 @@ def test_source_with_an_older_ring_does_not_count() -> None:
 
     assert not harness.replica.is_whole(slot)
     harness.wait(0.2)
-    assert harness.kinds()[-1] == ("Compare", "b")
+    assert harness.kinds()[-1] == ("CompareDigestsRequest", "b")
 
 
 def test_different_slot_is_listed_fetched_and_counted() -> None:
@@ -381,7 +385,7 @@ def test_request_without_an_answer_is_repeated(lost: str) -> None:
         {},
     )
     harness.wait(0.2)
-    assert harness.kinds() == [("Compare", "a")]
+    assert harness.kinds() == [("CompareDigestsRequest", "a")]
 
 
 def test_conditional_entry_below_a_promise_is_decided_by_a_ballot() -> None:
@@ -459,7 +463,7 @@ def test_no_second_comparison_before_the_first_is_answered() -> None:
     harness.wait(7.0)
     harness.wait(7.0)
 
-    assert harness.kinds() == [("Compare", "b")]
+    assert harness.kinds() == [("CompareDigestsRequest", "b")]
 
 
 # Handing over.
@@ -581,7 +585,7 @@ def test_leaving_node_hands_over_without_the_usual_grace_period() -> None:
     assert harness.anti_entropy.deadline <= harness.now + LEAVING_GRACE
     harness.wait(LEAVING_GRACE)
 
-    assert [kind for kind, _ in harness.kinds()] == ["List"]
+    assert [kind for kind, _ in harness.kinds()] == ["ListSlotRequest"]
 
 
 # Purging.
@@ -603,7 +607,10 @@ def with_tombstones(
 def test_old_tombstones_are_purged_when_every_owner_has_them() -> None:
     harness, slot = with_tombstones({b"b\0old": WINDOW, b"b\0young": 10.0})
     harness.wait(PURGE_INTERVAL)
-    assert sorted(harness.kinds()) == [("Keep", "b"), ("Keep", "c")]
+    assert sorted(harness.kinds()) == [
+        ("StoreTombstonesRequest", "b"),
+        ("StoreTombstonesRequest", "c"),
+    ]
     assert sum(harness.replica.store.tombstones.values()) == 2
 
     request = harness.answer(ReplicaResponse(0, 1000, 1))
@@ -613,7 +620,7 @@ def test_old_tombstones_are_purged_when_every_owner_has_them() -> None:
 
     assert harness.replica.store.get(slot, b"b\0old", 0) is None
     assert sum(harness.replica.store.tombstones.values()) == 1
-    assert {kind for kind, _ in harness.kinds()} == {"Purge"}
+    assert {kind for kind, _ in harness.kinds()} == {"PurgeTombstonesRequest"}
     purge = harness.answer(None)
     assert isinstance(purge, PurgeTombstonesRequest)
     assert purge.names == ((b"b\0old", request.entries[0][1][:16]),)
@@ -629,7 +636,10 @@ def test_tombstones_that_take_more_than_their_share_are_purged_early() -> None:
 
     tight, _ = with_tombstones(ages, memory=size * TOMBSTONE_SHARE - 1)
     tight.wait(PURGE_INTERVAL)
-    assert sorted(tight.kinds()) == [("Keep", "b"), ("Keep", "c")]
+    assert sorted(tight.kinds()) == [
+        ("StoreTombstonesRequest", "b"),
+        ("StoreTombstonesRequest", "c"),
+    ]
     assert len(tight.asks[0][2].entries) == 10
 
 
@@ -645,7 +655,10 @@ def test_tombstone_that_an_owner_may_lack_is_kept(code: int | None) -> None:
     assert harness.asks == []
     # The purge is repeated.
     harness.wait(PURGE_INTERVAL)
-    assert [kind for kind, _ in harness.kinds()] == ["Keep", "Keep"]
+    assert [kind for kind, _ in harness.kinds()] == [
+        "StoreTombstonesRequest",
+        "StoreTombstonesRequest",
+    ]
 
 
 def test_no_purge_while_an_owner_is_down_or_owners_change() -> None:
@@ -674,7 +687,10 @@ def test_another_owner_purges_only_if_it_runs_short_of_memory() -> None:
 
     tight, _ = with_tombstones(ages, me="b", memory=size * TOMBSTONE_SHARE // 3)
     tight.wait(PURGE_INTERVAL)
-    assert sorted(tight.kinds()) == [("Keep", "a"), ("Keep", "c")]
+    assert sorted(tight.kinds()) == [
+        ("StoreTombstonesRequest", "a"),
+        ("StoreTombstonesRequest", "c"),
+    ]
 
 
 def test_purge_keeps_a_version_written_during_it() -> None:

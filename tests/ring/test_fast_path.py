@@ -132,7 +132,7 @@ def test_read_elsewhere_at_level_one_asks_one_owner() -> None:
     harness = non_owner()
 
     number = harness.get(one=True)
-    assert kinds(harness) == ["ReadMany"]
+    assert kinds(harness) == ["MultiReadRequest"]
     answer_read(harness, entry(5))
 
     assert harness.done == {number: entry(5)}
@@ -209,7 +209,7 @@ def test_reads_beyond_one_page_of_the_answer_fall_back() -> None:
         )
 
     assert harness.done == dict.fromkeys(numbers[:3], entry(5))
-    assert kinds(harness) == ["Read"] * 6
+    assert kinds(harness) == ["KeyReadRequest"] * 6
 
 
 # Reasons for a read to fall back.
@@ -274,7 +274,7 @@ def test_read_in_doubt_falls_back_and_compares_entries(happens: Callable[[Harnes
 
     assert harness.done == {}
     assert harness.asks
-    assert {*kinds(harness)} <= {"Read", "Write"}
+    assert {*kinds(harness)} <= {"KeyReadRequest", "KeyWriteRequest"}
     assert len(harness.core.reads) == 0
 
 
@@ -288,7 +288,7 @@ def test_read_elsewhere_falls_back_if_the_owners_differ(entry_first: bool) -> No
     answer_read(harness, entry(6))
 
     assert harness.done == {}
-    assert {*kinds(harness)} == {"Read"}
+    assert {*kinds(harness)} == {"KeyReadRequest"}
 
 
 def test_read_falls_back_if_the_value_expires_during_it() -> None:
@@ -302,7 +302,7 @@ def test_read_falls_back_if_the_value_expires_during_it() -> None:
     answer_read(harness, to_wire(data, at))
 
     assert harness.done == {}
-    assert kinds(harness) == ["Read"]
+    assert kinds(harness) == ["KeyReadRequest"]
 
 
 def test_late_read_asks_another_owner_and_the_first_answer_ends_it() -> None:
@@ -333,13 +333,13 @@ def test_hedge_delay_adapts_to_the_usual_latency() -> None:
         harness.asks.clear()
         return asked
 
-    assert read(0.2) == ["ReadMany", "Read", "Read"]
+    assert read(0.2) == ["MultiReadRequest", "KeyReadRequest", "KeyReadRequest"]
     for _ in range(10):
         read(0.2)
-    assert read(0.2) == ["ReadMany"]
+    assert read(0.2) == ["MultiReadRequest"]
     harness.get()
     harness.wait(0.65)
-    assert kinds(harness)[:2] == ["ReadMany", "Read"]
+    assert kinds(harness)[:2] == ["MultiReadRequest", "KeyReadRequest"]
     for _ in range(50):
         harness.core.reads.observe_latency(60.0)
     assert harness.core.reads.answer_timeout < 1.0
@@ -401,7 +401,7 @@ def test_write_at_level_one_at_an_owner_ends_at_once_and_is_sent_to_all() -> Non
     assert isinstance(harness.done[number], int)
     assert harness.asked == ["b", "c"]
     answer_write(harness, ReplicaCode.FULL)
-    assert kinds(harness) == ["WriteMany"]
+    assert kinds(harness) == ["MultiWriteRequest"]
 
 
 def test_writes_of_one_turn_are_batched_in_pages() -> None:
@@ -478,8 +478,8 @@ def test_clock_of_an_owner_that_may_lack_a_write_does_not_count(code: int) -> No
         assert not any(getattr(ask.request, "entries", ()) for ask in harness.asks)
         harness.tell(harness.asks.pop(0), answer)
 
-    assert "Read" in kinds(harness)
-    assert not {"Write", "WriteMany"} & {*kinds(harness)}
+    assert "KeyReadRequest" in kinds(harness)
+    assert not {"KeyWriteRequest", "MultiWriteRequest"} & {*kinds(harness)}
 
 
 def test_write_ends_if_its_owners_go_down_after_sending_their_clocks() -> None:
@@ -523,7 +523,7 @@ def test_write_falls_back_only_if_both_other_owners_fail() -> None:
     assert isinstance(first, MultiWriteRequest)
 
     harness.silent("b", sent=False)
-    assert kinds(harness) == ["WriteMany"]
+    assert kinds(harness) == ["MultiWriteRequest"]
     harness.now += 0.1
     harness.silent("c", sent=False)
 
@@ -542,7 +542,7 @@ def test_write_falls_back_if_its_slot_has_changed() -> None:
     answer_write(harness, ReplicaCode.OK, revision=revision)
 
     assert harness.done == {}
-    assert "Write" in kinds(harness)
+    assert "KeyWriteRequest" in kinds(harness)
 
 
 def test_write_without_acknowledgements_is_repeated_and_then_uncertain() -> None:
@@ -552,7 +552,7 @@ def test_write_without_acknowledgements_is_repeated_and_then_uncertain() -> None
 
     harness.wait(0.3)
 
-    assert kinds(harness) == ["WriteMany"] * 3 + ["Write"] * 3
+    assert kinds(harness) == ["MultiWriteRequest"] * 3 + ["KeyWriteRequest"] * 3
     for ask in asked:  # Only answers to the `Put` count now.
         harness.tell(
             ask, MultiWriteResponse(ReplicaCode.OK, harness.core.ring.revision, 1, bytes(1))
@@ -606,13 +606,13 @@ def test_no_fast_path_for_a_joint_slot_or_a_copy_that_is_not_whole() -> None:
     harness.propose("abd")
     harness.get()
     harness.put()
-    assert {*kinds(harness)} == {"Read", "Write"}
+    assert {*kinds(harness)} == {"KeyReadRequest", "KeyWriteRequest"}
 
     fresh = owner_with()
     del fresh.core.replica.synced[fresh.slot]
     fresh.get()
     fresh.put()
-    assert {*kinds(fresh)} == {"Read", "Write"}
+    assert {*kinds(fresh)} == {"KeyReadRequest", "KeyWriteRequest"}
 
 
 @pytest.mark.parametrize("kind", ["get", "put"])
@@ -652,7 +652,7 @@ def test_batch_collected_before_the_slot_changed_falls_back(kind: str) -> None:
     else:
         answer_write(harness, ReplicaCode.OK)
     assert harness.done == {}
-    assert {"Read", "Write"} & {*kinds(harness)}
+    assert {"KeyReadRequest", "KeyWriteRequest"} & {*kinds(harness)}
 
 
 @pytest.mark.parametrize("kind", ["get", "put"])

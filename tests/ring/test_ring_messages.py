@@ -84,19 +84,27 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "message": st.text(max_size=8),
 }
 OF: dict[tuple[str, str], st.SearchStrategy[Any]] = {
-    ("Listing", "equal"): st.booleans(),
-    ("Listing", "names"): st.lists(st.tuples(names, versions), max_size=4).map(tuple),
-    ("Names", "names"): st.lists(names, max_size=4).map(tuple),
-    ("Fetch", "names"): st.lists(names, max_size=4).map(tuple),
-    ("Purge", "names"): st.lists(st.tuples(names, versions), max_size=4).map(tuple),
-    ("Keep", "entries"): st.lists(st.tuples(names, entries), max_size=4).map(tuple),
-    ("Entries", "entries"): st.lists(st.tuples(names, entries), max_size=4).map(tuple),
-    ("ReadMany", "entries"): u64,
-    ("ReadMany", "names"): st.lists(st.tuples(slots, names), min_size=1, max_size=4).map(tuple),
-    ("WriteMany", "entries"): st.lists(st.tuples(slots, names, entries), max_size=4).map(tuple),
-    ("Found", "entries"): st.lists(st.none() | entries, max_size=4).map(tuple),
-    ("Answer", "entry"): st.none() | entries,
-    ("Did", "version"): st.just(b"") | versions,
+    ("ListSlotResponse", "equal"): st.booleans(),
+    ("ListSlotResponse", "names"): st.lists(st.tuples(names, versions), max_size=4).map(tuple),
+    ("ScanKeysResponse", "names"): st.lists(names, max_size=4).map(tuple),
+    ("FetchKeysRequest", "names"): st.lists(names, max_size=4).map(tuple),
+    ("PurgeTombstonesRequest", "names"): st.lists(st.tuples(names, versions), max_size=4).map(
+        tuple
+    ),
+    ("StoreTombstonesRequest", "entries"): st.lists(st.tuples(names, entries), max_size=4).map(
+        tuple
+    ),
+    ("FetchKeysResponse", "entries"): st.lists(st.tuples(names, entries), max_size=4).map(tuple),
+    ("MultiReadRequest", "entries"): u64,
+    ("MultiReadRequest", "names"): st.lists(st.tuples(slots, names), min_size=1, max_size=4).map(
+        tuple
+    ),
+    ("MultiWriteRequest", "entries"): st.lists(st.tuples(slots, names, entries), max_size=4).map(
+        tuple
+    ),
+    ("MultiReadResponse", "entries"): st.lists(st.none() | entries, max_size=4).map(tuple),
+    ("ReplicaResponse", "entry"): st.none() | entries,
+    ("CoordinateResponse", "version"): st.just(b"") | versions,
 }
 
 

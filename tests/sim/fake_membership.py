@@ -20,7 +20,7 @@ PPM = 1_000_000
 
 
 class _Belief:
-    __slots__ = ("boot", "reached_ns", "since", "state", "in_sync_epoch")
+    __slots__ = ("boot", "in_sync_epoch", "reached_ns", "since", "state")
 
     def __init__(self) -> None:
         self.boot = 0

@@ -197,7 +197,7 @@ class NodesSimulation(Layer):
             names = [self._abandoned[token] for token in sorted(kept)]
             self.sim.fail("liveness", "sync.abandoned", f"locks are never released: {names}")
 
-        if self.is_operated and self.sim.counts.get("ring.CopiesLost"):
+        if self.is_operated and self.sim.counts.get("ring.ReplicasLost"):
             self.sim.fail("safety", "operator.copies", "the steps of the operator have lost keys")
 
         if self.config.has_features:

@@ -81,7 +81,7 @@ class HeapStoreDriver(StoreDriver):
 
     Args:
         views: Returns the members, as they are seen here.
-        report_whole: Tells all members that all copies here are whole in a ring epoch.
+        report_in_sync: Tells all members that all copies here are whole in a ring epoch.
     """
 
     def __init__(

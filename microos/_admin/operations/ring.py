@@ -140,4 +140,4 @@ async def force_remove(node: Node, member: MemberName, *, timeout: float) -> Own
     Example:
         microos ring force-remove n3 --yes
     """
-    return OwnersRemoved(member, await node.kv.declare_gone(member, timeout=timeout))
+    return OwnersRemoved(member, await node.kv.force_remove(member, timeout=timeout))

@@ -75,7 +75,7 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
     def execute(
         self, command: RingCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> RingCommandResult:
-        """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
+        """Apply one command. Cost: 5 to 20 ms for `ProposeRingEpoch`, 2 ms for others."""
         applied = self._apply(
             self.state, command, Revision(pack_position(stamp.epoch, stamp.index))
         )

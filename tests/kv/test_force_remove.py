@@ -1,4 +1,4 @@
-"""`node.kv.declare_gone`: the nodes that it accepts, and the command that it submits."""
+"""`node.kv.force_remove`: the nodes that it accepts, and the command that it submits."""
 
 from __future__ import annotations
 
