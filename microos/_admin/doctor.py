@@ -145,7 +145,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         ring, store = node.kv._ring(), node.kv.statistics()
         lacking, memory = store.under_replicated, store.bytes_kept / store.bytes_max
         is_paused = bool(ring.paused)
-        owners = {owner.node for owner in ring.holdings if owner not in ring.gone}
+        owners = {owner.node_id for owner in ring.holdings if owner not in ring.gone}
         groups = tuple(await node.event.groups())
     except MicroosError as error:
         fault = str(error)
@@ -165,7 +165,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
                     str(member.address),
                     ("alive", "suspect", "dead")[member.state],
                     advert_of(member),
-                    member.node in owners,
+                    member.node_id in owners,
                     usage,
                     ahead,
                 )
@@ -176,7 +176,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
     starts = Counter(change.service for change in changes if change.kind == "created")
     # After a recovery, a node knows lost owners only by their ids.
-    unknown = owners - {member.node for member in node.members()}
+    unknown = owners - {member.node_id for member in node.members()}
     lost = RingAdvert(participate=True, durable=True)
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unknown)]
     return ClusterSnapshot(

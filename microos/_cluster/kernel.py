@@ -147,7 +147,7 @@ class Kernel:
         log, group, members = self.log, self.log.group, self.members.all()
         states = Counter(member.state for member in listed_members(members))
         # After a restart without the other voters, only the member file has their names.
-        names = {former.node: former.name for former in self.members.former} | names_of(members)
+        names = {former.node_id: former.name for former in self.members.former} | names_of(members)
         status = group.status() if group is not None else RaftStatus("", 0, 0, 0, 0)
         return NodeStatistics(
             node=self.node,
@@ -162,9 +162,9 @@ class Kernel:
             raft_commit_index=status.commit_index,
             raft_applied_index=status.applied_index,
             raft_last_index=status.last_index,
-            voters=tuple(names.get(node, node) for node in all_voters(log.configuration)),
+            voters=tuple(names.get(node_id, node_id) for node_id in all_voters(log.configuration)),
             voters_may_fail=voters_may_fail(log.configuration, self.members.adverts.group()),
-            learners=tuple(names.get(node, node) for node in log.configuration.learners),
+            learners=tuple(names.get(node_id, node_id) for node_id in log.configuration.learners),
             cluster_version=log.cluster_version,
             version_held_by=log.older_than(CLUSTER_VERSION),
             members_alive=states[MemberState.ALIVE],

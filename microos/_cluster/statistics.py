@@ -78,8 +78,8 @@ def link_queues(
 ) -> Iterator[QueueStatistics]:
     """Yield the queue of each link, under the name of the node at its other end."""
     names = names_of(members)
-    for node, outbox in outboxes.items():
-        name, bound = f"links.{names.get(node, node)}", limits.LINK_OUTBOX_FRAMES
+    for node_id, outbox in outboxes.items():
+        name, bound = f"links.{names.get(node_id, node_id)}", limits.LINK_OUTBOX_FRAMES
         yield QueueStatistics(name, len(outbox), bound, "refuse", outbox.drops)
 
 
@@ -91,9 +91,9 @@ def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberH
     """
     if not configuration.voters:
         return 0
-    able = {node for node, view in group.items() if view.state == "alive" and view.writable}
+    able = {node_id for node_id, view in group.items() if view.state == "alive" and view.writable}
     return max(0, failure_tolerance(configuration, able))
 
 
 def names_of(members: Sequence[GossipMember]) -> dict[NodeId, str]:
-    return {member.node: member.name for member in members}
+    return {member.node_id: member.name for member in members}

@@ -199,12 +199,12 @@ class NodeTransport:
     def _link_note(self, note: LinkNote) -> None:
         match note:
             case LinkUp():
-                self.calls.link_up(note.node, note.boot, note.service)
+                self.calls.link_up(note.node_id, note.boot, note.service)
             case LinkLost():
-                self.gossip.link_lost(note.node, note.boot, note.clean)
-                self.calls.link_lost(note.node, note.boot)
+                self.gossip.link_lost(note.node_id, note.boot, note.clean)
+                self.calls.link_lost(note.node_id, note.boot)
             case DialFailed():
-                self.calls.dial_failed(note.node, note.outcome)
+                self.calls.dial_failed(note.node_id, note.outcome)
             case DuplicateNodeId() if note.is_older and not self._is_copy:
                 self._is_copy = True
                 self._tasks.spawn(lambda: self._exit_as_copy(note.address))
@@ -215,9 +215,9 @@ class NodeTransport:
     def _gossip_note(self, note: object) -> None:
         match note:
             case MemberDied():
-                self.calls.died(note.node)
+                self.calls.died(note.node_id)
             case MemberJoined() | MemberRestarted() | MemberRefuted():
-                self.links.reset_backoff(note.node)
+                self.links.reset_backoff(note.node_id)
         self._telemetry.note("gossip", note)
 
     async def _exit_as_copy(self, original: Address) -> None:

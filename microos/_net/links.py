@@ -143,7 +143,7 @@ class LinkManager:
 
     def send(
         self,
-        node: NodeId,
+        node_id: NodeId,
         channel: Channel,
         body: bytes,
         *,
@@ -165,11 +165,11 @@ class LinkManager:
             One CRC and one copy of the body, and a system call if the socket is free.
         """
         assert 0 < len(body) <= wire.BODY_MAX[channel]
-        return self.send_each(node, channel, (body,), urgent=urgent, bulk=bulk) == 1
+        return self.send_each(node_id, channel, (body,), urgent=urgent, bulk=bulk) == 1
 
     def send_each(
         self,
-        node: NodeId,
+        node_id: NodeId,
         channel: Channel,
         bodies: Sequence[bytes],
         *,
@@ -181,10 +181,10 @@ class LinkManager:
         Like repeated calls of `send`, but the node is looked up only once.
         """
         taken = 0
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         try:
             if peer is None or peer.is_idle:
-                peer = self._start_dial(node)
+                peer = self._start_dial(node_id)
             if peer is not None:
                 frames = wire.pack_frames(channel, bodies)
                 taken = peer.outbox.put(frames, urgent=urgent, bulk=bulk)
@@ -200,20 +200,20 @@ class LinkManager:
             self.counters["links.drops"] += len(bodies) - taken
         return taken
 
-    def is_backlogged(self, node: NodeId, on_drained: Callable[[], None]) -> bool:
+    def is_backlogged(self, node_id: NodeId, on_drained: Callable[[], None]) -> bool:
         """Return whether bulk frames are queued for a node.
 
         Args:
             on_drained: If so, it is called once they have been written. It replaces an earlier
                 callback, and isn't called if the link is lost.
         """
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is None or not peer.outbox.bulk_bytes:
             return False
         peer.outbox.on_drained = on_drained
         return True
 
-    async def dial(self, address: Address, node: NodeId | None, timeout: float) -> DialResult:
+    async def dial(self, address: Address, node_id: NodeId | None, timeout: float) -> DialResult:
         """Open a new connection to find out whether a node, and which one, has this address.
 
         The connection becomes the link if there is no link to that process. An existing link stays
@@ -231,29 +231,29 @@ class LinkManager:
         self._dialling += 1
         try:
             with self.clock.timeout_at(self.clock.now() + timeout):
-                result = await self._connect(address, node)
+                result = await self._connect(address, node_id)
         finally:
             self._dialling -= 1
         self.counters["links.dialled" if result.outcome == "ok" else "links.dials_failed"] += 1
         return result
 
-    def close(self, node: NodeId, reason: str) -> None:
+    def close(self, node_id: NodeId, reason: str) -> None:
         """End the link to a node with `Bye(reason)` and drop its queued frames.
 
         Args:
             reason: A short identifier, a–z and _.
         """
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is None or peer.link is None:
             return
         boot = peer.link.boot
         peer.close(reason)
         self._drop_outbox(peer)
-        self.on_note(LinkLost(node, boot, clean=True))
+        self.on_note(LinkLost(node_id, boot, clean=True))
 
-    def reset_backoff(self, node: NodeId) -> None:
+    def reset_backoff(self, node_id: NodeId) -> None:
         """End the dial backoff of a node, because gossip found it alive."""
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is not None:
             peer.reset_backoff()
 
@@ -275,15 +275,15 @@ class LinkManager:
         for link in list(self._live):
             link.cut()
 
-    def is_linked(self, node: NodeId) -> bool:
+    def is_linked(self, node_id: NodeId) -> bool:
         """Return whether there is a link to a node."""
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         return peer is not None and peer.link is not None
 
     def outboxes(self) -> dict[NodeId, FrameQueue]:
         """Return the outbox of each node that has a link, by node id."""
         peers = sorted(self._peers.items())
-        return {node: peer.outbox for node, peer in peers if peer.link is not None}
+        return {node_id: peer.outbox for node_id, peer in peers if peer.link is not None}
 
     # Accepting.
 
@@ -446,13 +446,13 @@ class LinkManager:
 
     # Dialling.
 
-    def _start_dial(self, node: NodeId) -> Peer | None:
+    def _start_dial(self, node_id: NodeId) -> Peer | None:
         """Start to dial a node; return None if it cannot be dialled now."""
-        assert node != self.me().node, "a node does not link to itself"
-        address = self.address_of(node)
+        assert node_id != self.me().node, "a node does not link to itself"
+        address = self.address_of(node_id)
         if address is None or self._nursery is None or self._leaving:
             return None
-        peer = self._peer(node)
+        peer = self._peer(node_id)
         if not peer.may_dial(address, self.clock.now()):
             return None
         peer.is_dialling = True
@@ -460,7 +460,7 @@ class LinkManager:
         return peer
 
     async def _dial_for(self, peer: Peer, address: Address) -> None:
-        result = await self.dial(address, peer.node, DIAL_TIMEOUT)
+        result = await self.dial(address, peer.node_id, DIAL_TIMEOUT)
         peer.is_dialling = False
         if peer.link is not None:
             return
@@ -468,9 +468,9 @@ class LinkManager:
             peer.dial_failed(address, self.clock.now(), self.random)
         self._drop_outbox(peer)
         if result.outcome != "ok":
-            self.on_note(DialFailed(peer.node, address, result.outcome))
+            self.on_note(DialFailed(peer.node_id, address, result.outcome))
 
-    async def _connect(self, address: Address, node: NodeId | None) -> DialResult:
+    async def _connect(self, address: Address, node_id: NodeId | None) -> DialResult:
         """Dial and do the handshake. The connection becomes the link if there is none."""
         try:
             connection = HandshakeConnection(await self.network.dial(address))
@@ -491,7 +491,7 @@ class LinkManager:
             if isinstance(answer, Bye):
                 return DialResult(f"rejected:{answer.reason}")
             is_kept = self._nursery is not None
-            return self._decide(connection, answer, node)
+            return self._decide(connection, answer, node_id)
         except TlsError:
             self._foreign(address, "unauthenticated")
             return DialResult("rejected:unauthenticated")
@@ -518,12 +518,12 @@ class LinkManager:
                 self._drop(connection)
 
     def _decide(
-        self, connection: HandshakeConnection, hello: Hello, node: NodeId | None
+        self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None
     ) -> DialResult:
         """Turn a connection that we dialled into the link, or close it with Bye."""
         outcome, bye_reason = "ok", ""
         objection = self._objection(hello, connection)
-        if not objection and node is not None and hello.node != node:
+        if not objection and node_id is not None and hello.node != node_id:
             objection = "other"
         peer = self._peers.get(hello.node)
         if objection:
@@ -687,8 +687,8 @@ class LinkManager:
         self._drop_outbox(peer)
         self.on_note(LinkLost(link.node, link.boot, link.is_clean))
 
-    def _peer(self, node: NodeId) -> Peer:
-        peer = self._peers.get(node)
+    def _peer(self, node_id: NodeId) -> Peer:
+        peer = self._peers.get(node_id)
         if peer is None:
             now, is_full = self.clock.now(), len(self._peers) >= 2 * limits.LINKS_MAX
             self._peers = {
@@ -696,7 +696,7 @@ class LinkManager:
                 for n, p in self._peers.items()
                 if not (p.is_idle if is_full else p.is_obsolete(now))
             }
-            peer = self._peers[node] = Peer(node)
+            peer = self._peers[node_id] = Peer(node_id)
         return peer
 
     def _drop_outbox(self, peer: Peer) -> None:
@@ -706,7 +706,7 @@ class LinkManager:
         self.counters["links.drops"] += len(peer.outbox)
         peer.outbox.clear()
         if not peer.has_failed:
-            self._peers.pop(peer.node, None)
+            self._peers.pop(peer.node_id, None)
 
     def _drop(self, connection: HandshakeConnection) -> None:
         """Remove a connection; reset it unless it was closed. Idempotent."""
@@ -752,8 +752,8 @@ class LinkManager:
         assert len(self._sources) <= SOURCES_MAX
         assert len(self._handshakes) <= limits.HANDSHAKES_MAX
         assert self._handshakes.keys() <= self._open.keys()
-        for node, peer in self._peers.items():
-            assert node == peer.node
+        for node_id, peer in self._peers.items():
+            assert node_id == peer.node_id
             peer.check()
             assert peer.link is None or peer.link in self._live
             assert peer.spare is None or peer.spare in self._live

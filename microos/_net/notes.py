@@ -8,7 +8,7 @@ from microos._base.types import Address, BootId, NodeId
 class LinkUp(msgspec.Struct, frozen=True):
     """A link to a process was established."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     address: Address
     """The address on which the peer listens, according to its Hello."""
@@ -20,7 +20,7 @@ class LinkUp(msgspec.Struct, frozen=True):
 class LinkLost(msgspec.Struct, frozen=True):
     """The link to a process ended, and no other connection replaces it."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     clean: bool
     """One side had sent Bye. Otherwise the process may have died."""
@@ -29,7 +29,7 @@ class LinkLost(msgspec.Struct, frozen=True):
 class DialFailed(msgspec.Struct, frozen=True):
     """A node could not be reached, and the frames queued for it were dropped."""
 
-    node: NodeId
+    node_id: NodeId
     address: Address
     outcome: str
     """See `DialResult.outcome`."""
@@ -72,6 +72,6 @@ class DialResult(msgspec.Struct, frozen=True):
     """`ok`; `refused` (no process listens), `reset` (the peer closed the connection), `timeout`,
     `failed` (no route, or too many connections here), `rejected:REASON`. REASON is `other`
     (another node has the address), `self`, `cluster`, `foreign`, or a reason sent by the peer."""
-    node: NodeId | None = None
+    node_id: NodeId | None = None
     """The node that answered."""
     boot: BootId | None = None

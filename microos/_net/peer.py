@@ -27,8 +27,8 @@ DIAL_BACKOFF = Backoff(0.05, 5.0, jitter=(0.8, 1.2))
 class Peer:
     """One node, its outbox and at most two connections: the link in use and a spare."""
 
-    def __init__(self, node: NodeId) -> None:
-        self.node = node
+    def __init__(self, node_id: NodeId) -> None:
+        self.node_id = node_id
         self.outbox = FrameQueue()
         self.link: PeerLink | None = None
         self.spare: PeerLink | None = None
@@ -135,10 +135,10 @@ class Peer:
         assert self.link is not None or self.is_dialling or len(self.outbox) == 0
         assert self.link is not None or self.spare is None
         if self.link is not None:
-            assert self.link.node == self.node
+            assert self.link.node == self.node_id
             assert self.link.outbox is self.outbox
         if self.link is not None and self.spare is not None:
             assert self.spare.outbox is None
-            assert self.spare.node == self.node
+            assert self.spare.node == self.node_id
             assert self.spare.boot == self.link.boot
             assert self.spare.inbound != self.link.inbound

@@ -83,7 +83,8 @@ def _fields(note: msgspec.Struct) -> dict[str, Any]:
         if isinstance(value, msgspec.Struct) and type(value).__str__ is object.__str__:
             fields |= _fields(value)
         else:
-            fields[name] = value
+            # The converter shows the name of a node in place of its ID.
+            fields["node" if name == "node_id" else name] = value
     return fields
 
 

@@ -425,9 +425,9 @@ class Discovery(Handle):
         heard = self._kernel.members.gossip.core.last_heard()
         behind = self._clock.wall() - self._clock.now()
         found = [
-            Heartbeat(m.node, m.name, m.state.name.lower(), heard[m.node] + behind)
+            Heartbeat(m.node_id, m.name, m.state.name.lower(), heard[m.node_id] + behind)
             for m in listed_members(self._kernel.members.all())
-            if m.node in heard and node in ("", m.node, m.name)
+            if m.node_id in heard and node in ("", m.node_id, m.name)
         ]
         found.sort(key=lambda heartbeat: heartbeat.time, reverse=True)
         return [each for each in found if each.time > after][offset : offset + limit]
@@ -444,14 +444,14 @@ class Discovery(Handle):
             self._stop_timer = self._clock.call_at(min(kept.values()), self._rebuild)
         known, self._of_member = self._of_member, {}
         for member in members:
-            if member.state in (MemberState.ALIVE, MemberState.SUSPECT) or member.node in kept:
+            if member.state in (MemberState.ALIVE, MemberState.SUSPECT) or member.node_id in kept:
                 services = self._read(member, records)
                 # A member is the same object until something about it changes.
-                last_seen, own = known.get(member.node, (None, ()))
+                last_seen, own = known.get(member.node_id, (None, ()))
                 if last_seen is not member:
                     health = health_of(member)
                     own = tuple((_instance(member, each, health), each) for each in services)
-                self._of_member[member.node] = member, own
+                self._of_member[member.node_id] = member, own
                 for pair in own:
                     if self._may_announce(member, pair[1].name):
                         listed.setdefault(pair[1].name, []).append(pair)
@@ -474,7 +474,7 @@ class Discovery(Handle):
                 self._watches.notify(name)
 
     def _may_announce(self, member: GossipMember, service: str) -> bool:
-        if is_internal(service) or self._kernel.members.may_announce(member.node, service):
+        if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):
             return True
         self._kernel.runtime.counters["admission.service"] += 1
         resource, why = f"cluster.announce/{service}", "the join token does not allow the service"
@@ -512,7 +512,7 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
     return Instance(
         service=service.name,
         version=service.version,
-        node=member.node,
+        node=member.node_id,
         name=member.name,
         address=str(Address(service.host or member.address.host, port)),
         labels=MappingProxyType(service.labels),

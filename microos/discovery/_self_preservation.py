@@ -51,11 +51,11 @@ class SelfPreservation:
         suspects = sum(member.state is MemberState.SUSPECT for member in known)
         window = SUSPICION_CEILING_FACTOR * min_timeout(len(known), self._settings)
         died = {
-            member.node: member.since
+            member.node_id: member.since
             for member in known
             if member.state is MemberState.DEAD
             and not member.is_refused
-            and (member.node in self._missing or now - member.since < window)
+            and (member.node_id in self._missing or now - member.since < window)
         }
         missing = len(died) + suspects
         self.is_stale = missing > alive
@@ -65,5 +65,5 @@ class SelfPreservation:
             self._until = now + window
         self._missing = dict.fromkeys(died) if self.is_stale or now < self._until else {}
         until = inf if suspects and missing >= MISSING_MIN else self._until
-        ends = {node: min(until, since + RETENTION_MAX) for node, since in died.items()}
-        return {node: end for node, end in ends.items() if now < end}
+        ends = {node_id: min(until, since + RETENTION_MAX) for node_id, since in died.items()}
+        return {node_id: end for node_id, end in ends.items() if now < end}

@@ -151,7 +151,7 @@ class ChunkReplication:
             member
             for member in self._kernel.members.all()
             if member.state <= MemberState.SUSPECT
-            and member.node != self._kernel.node
+            and member.node_id != self._kernel.node
             and not member.is_client
             and advert_of(member).has_log
         ]
@@ -188,7 +188,7 @@ class ChunkReplication:
             if not missing:
                 self._unavailable.clear()
                 return
-            peers = [member.node for member in self._peers()]
+            peers = [member.node_id for member in self._peers()]
             holdings = await self._ask(peers)
             if await self._fetch_all(missing, holdings):
                 retries, stalled_since = 0, inf
@@ -226,10 +226,10 @@ class ChunkReplication:
         body = encode(self._is_stopping)
         holdings: dict[NodeId, ChunkInventory] = {}
 
-        async def ask(node: NodeId) -> None:
+        async def ask(node_id: NodeId) -> None:
             with suppress(MicroosError):
-                response = await self._kernel.calls.attempt(node, HOLDINGS, body, deadline)
-                holdings[node] = _decode_holdings(response.body)
+                response = await self._kernel.calls.attempt(node_id, HOLDINGS, body, deadline)
+                holdings[node_id] = _decode_holdings(response.body)
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
@@ -248,10 +248,10 @@ class ChunkReplication:
                 nodes = [n for n, h in sources.items() if h.includes(closed.first, closed.last)]
                 if not nodes:
                     continue
-                node = self._random.choice(nodes)
-                data = await self._fetch_from(node, closed)
+                node_id = self._random.choice(nodes)
+                data = await self._fetch_from(node_id, closed)
                 if data is None:
-                    sources.pop(node, None)  # Otherwise every chunk would wait for its timeout.
+                    sources.pop(node_id, None)  # Otherwise every chunk would wait for its timeout.
                     continue
                 try:
                     await self._store.add(closed, data)
@@ -272,15 +272,17 @@ class ChunkReplication:
         peers = self._peers()
         self._random.shuffle(peers)
         for member in sorted(peers, key=lambda member: member.state):
-            data = await self._fetch_from(member.node, closed)
+            data = await self._fetch_from(member.node_id, closed)
             if data is not None:
                 return data
         return None
 
-    async def _fetch_from(self, node: NodeId, closed: ClosedChunk) -> bytes | None:
+    async def _fetch_from(self, node_id: NodeId, closed: ClosedChunk) -> bytes | None:
         deadline = self._clock.now() + CHUNK_TIMEOUT
         try:
-            response = await self._kernel.calls.attempt(node, CHUNK, encode(closed.file), deadline)
+            response = await self._kernel.calls.attempt(
+                node_id, CHUNK, encode(closed.file), deadline
+            )
         except MicroosError:
             return None
         return response.body if xxh3(response.body) == closed.digest else None
@@ -300,9 +302,11 @@ class ChunkReplication:
         """
         held = [closed for closed in self._machine.closed if self._store.holds(closed)]
         staying = {
-            member.node: advert_of(member)
+            member.node_id: advert_of(member)
             for member in self._kernel.members.staying()
-            if not (member.node in self._recipients and self._recipients[member.node].is_stopping)
+            if not (
+                member.node_id in self._recipients and self._recipients[member.node_id].is_stopping
+            )
         }
         if not staying:
             return self._unclaimed(held)
@@ -313,14 +317,14 @@ class ChunkReplication:
         for closed in held:
             last = min(closed.last, self._handover_end or 0)
             holders = expected = candidates = 0
-            for node, advert in staying.items():
-                holdings = self._recipients.get(node)
+            for node_id, advert in staying.items():
+                holdings = self._recipients.get(node_id)
                 if holdings is not None and holdings.includes(closed.first, last):
                     holders += 1
                 elif holdings is None or closed.first > holdings.declined:
                     candidates += 1
                     is_able = advert.has_log and advert.writable
-                    expected += is_able and node not in self._unresponsive
+                    expected += is_able and node_id not in self._unresponsive
             # A node that is in trouble is only waited for if it is the chunk's last chance.
             remaining += max(0, min(REPLICAS - holders, expected)) or (
                 not holders and candidates > 0
@@ -350,26 +354,26 @@ class ChunkReplication:
     def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
         names = names_of(self._kernel.members.all())
         return "; ".join(
-            f"{names[node]} " + ("isn't responding" if advert.writable else "has a full disk")
-            for node, advert in staying.items()
-            if node in self._unresponsive or not advert.writable
+            f"{names[node_id]} " + ("isn't responding" if advert.writable else "has a full disk")
+            for node_id, advert in staying.items()
+            if node_id in self._unresponsive or not advert.writable
         )
 
     async def _poll_recipients(self) -> None:
         """Keep track of what the remaining nodes hold, until this node ends."""
         while self._kernel.log.is_local:
             nodes = [
-                member.node
+                member.node_id
                 for member in self._kernel.members.staying()
                 if advert_of(member).has_log
             ]
             holdings = await self._ask(nodes)
             self._recipients |= holdings
             self._unresponsive = set(nodes) - holdings.keys()
-            for node, each in holdings.items():
+            for node_id, each in holdings.items():
                 if each.last < (self._handover_end or 0):
-                    furthest = self._catching_up.get(node, each.progress)
-                    self._catching_up[node] = max(furthest, each.progress)
+                    furthest = self._catching_up.get(node_id, each.progress)
+                    self._catching_up[node_id] = max(furthest, each.progress)
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     # Serving.

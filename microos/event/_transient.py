@@ -122,7 +122,7 @@ class MessageSubscriber(NamedTuple):
 class _SubscriptionTarget(NamedTuple):
     """One subscription of one node."""
 
-    node: NodeId
+    node_id: NodeId
     name: str
     is_usable: bool
     """Others are chosen only if no usable one is left."""
@@ -137,7 +137,7 @@ NO_TARGETS: Sequence[_SubscriptionTarget] = ()
 class _MessageOutbox(msgspec.Struct, eq=False):
     """The messages to one node that it has not confirmed."""
 
-    node: NodeId
+    node_id: NodeId
     waiting: list[_Waiting] = []
     """Those that were not sent yet."""
     size: int = 0
@@ -246,15 +246,15 @@ class MessageBus:
     def send_copy(self, topic: str, value: bytes, span: bytes) -> None:
         """Send a durable event to the subscribers of messages, without waiting for them."""
         for targets in self._find_targets(topic):
-            able = [target for target in targets if self._has_room(target.node)]
+            able = [target for target in targets if self._has_room(target.node_id)]
             if able:
                 self._send(topic, msgspec.Raw(value), able, span)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
 
-    def _has_room(self, node: NodeId) -> bool:
+    def _has_room(self, node_id: NodeId) -> bool:
         """Return whether a node has confirmed enough messages to get another one."""
-        outbox = self._outboxes.get(node)
+        outbox = self._outboxes.get(node_id)
         return outbox is None or outbox.count < IN_FLIGHT_MAX
 
     def _find_targets(self, topic: str) -> tuple[tuple[_SubscriptionTarget, ...], ...]:
@@ -290,9 +290,9 @@ class MessageBus:
         if len(targets) > 1:
             target = self._random.choice([t for t in targets if t.is_usable] or targets)
             others = [t for t in targets if t is not target]
-        outbox = self._outboxes.get(target.node)
+        outbox = self._outboxes.get(target.node_id)
         if outbox is None:
-            outbox = self._outboxes[target.node] = _MessageOutbox(target.node)
+            outbox = self._outboxes[target.node_id] = _MessageOutbox(target.node_id)
         outbox.waiting.append((MessageEnvelope(topic, target.name, value, span), others))
         outbox.count += 1
         outbox.size += len(value)
@@ -305,7 +305,7 @@ class MessageBus:
         batch, outbox.waiting, outbox.size = outbox.waiting, [], 0
         outbox.calls += 1
         self._kernel.calls.post(
-            outbox.node,
+            outbox.node_id,
             ENDPOINT,
             encode([sent for sent, _ in batch]),
             self._clock.now() + TIMEOUT,
@@ -339,7 +339,7 @@ class MessageBus:
         if outbox.waiting:
             self._flush(outbox)
         elif not outbox.count:
-            self._outboxes.pop(outbox.node, None)
+            self._outboxes.pop(outbox.node_id, None)
         self._confirmed.unpark_all()
 
     async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:

@@ -44,16 +44,16 @@ class TableDigest:
         """Number of members in the digest."""
         self.buckets = [0] * BUCKETS
 
-    def replace(self, node: NodeId, old: int, new: int) -> None:
+    def replace(self, node_id: NodeId, old: int, new: int) -> None:
         """Replace one member's hash `old` by `new`; 0 means none. Cost: O(1)."""
         self.total ^= old ^ new
-        self.buckets[bucket_of(node)] ^= old ^ new
+        self.buckets[bucket_of(node_id)] ^= old ^ new
         self.count += (new != 0) - (old != 0)
 
 
-def bucket_of(node: NodeId) -> int:
+def bucket_of(node_id: NodeId) -> int:
     """Return the bucket of a member, 0..15."""
-    return u64(node.encode()) & (BUCKETS - 1)
+    return u64(node_id.encode()) & (BUCKETS - 1)
 
 
 class RepairScheduler:

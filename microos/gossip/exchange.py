@@ -57,81 +57,84 @@ class StateExchange:
         self._notified: dict[NodeId, tuple[int, float]] = {}
         """Members notified that another table lists them as dead: (incarnation, when)."""
 
-    def push_pull(self, node: NodeId, *, wants: bool) -> None:
+    def push_pull(self, node_id: NodeId, *, wants: bool) -> None:
         join = self._state.table.size == 1
         everything = (e for e in self._state.table.entries.values() if e is not self._state.me)
         for number, page in enumerate(self._pages(everything, own_first=True)):
             self._state.out.stream(
-                node, PushPull(self._state.cluster, join, wants and number == 0, records=page)
+                node_id, PushPull(self._state.cluster, join, wants and number == 0, records=page)
             )
 
-    def on_push_pull(self, push: PushPull, sender: GossipSender, node: NodeId, now: float) -> None:
+    def on_push_pull(self, push: PushPull, sender: GossipSender, node_id: NodeId, now: float) -> None:
         if self._state.has_left:
             return
         own = push.records[0] if push.records else None
         if not self._state.same_cluster(sender.boot, push.cluster):
-            self._state.out.stream(node, JoinRejection("other_cluster"))
+            self._state.out.stream(node_id, JoinRejection("other_cluster"))
             return
         if push.cluster and not self._state.cluster:
             # Until this node knows its own cluster, the first one that it meets counts. Otherwise
             # it would pass on the members of one cluster to another.
-            self._state.cluster, self._state.cluster_from = push.cluster, node
-        if push.join and isinstance(own, AliveUpdate) and own.node == node:
-            holder = self._state.table.with_name(own.name, node)
+            self._state.cluster, self._state.cluster_from = push.cluster, node_id
+        if push.join and isinstance(own, AliveUpdate) and own.node == node_id:
+            holder = self._state.table.with_name(own.name, node_id)
             if holder is not None:
                 address = holder.address
-                self._state.out.stream(node, JoinRejection("name", address.host, address.port))
+                self._state.out.stream(node_id, JoinRejection("name", address.host, address.port))
                 if holder is not self._state.me:
                     # The holder is often the joining node's previous process, now dead.
                     self._prober.investigate(holder, 2, now)
                 return
-        self._merge(push.records, sender, node, now)
+        self._merge(push.records, sender, node_id, now)
         if push.wants:
-            self.push_pull(node, wants=False)
+            self.push_pull(node_id, wants=False)
 
     def on_refuse(
-        self, refuse: JoinRejection, sender: GossipSender, node: NodeId, now: float
+        self, refuse: JoinRejection, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         holder = Address(refuse.host, refuse.port) if refuse.host else None
-        answer = JoinOutcome(f"rejected:{refuse.reason}", node, holder)
+        answer = JoinOutcome(f"rejected:{refuse.reason}", node_id, holder)
         for address, before in list(self._state.answers.items()):
-            if before.node == node:
+            if before.node_id == node_id:
                 self._state.save_answer(address, answer)
         source = self._state.cluster_from
         if refuse.reason == "other_cluster" and source is not None:
             entry = self._state.table.entries.get(source)
-            if source == node or entry is None or entry.state is not MemberState.ALIVE:
+            if source == node_id or entry is None or entry.state is not MemberState.ALIVE:
                 # The member that named the cluster was faulty, or has ended.
                 self._state.cluster, self._state.cluster_from = 0, None
 
     def on_buckets(
-        self, theirs: BucketDigests, sender: GossipSender, node: NodeId, now: float
+        self, theirs: BucketDigests, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         if self._state.has_left or not self._state.same_cluster(sender.boot, theirs.cluster):
             return
         ours = self._state.table.digest.buckets
         mask = sum(1 << k for k, hash in enumerate(theirs.hashes) if hash != ours[k])
         if mask and self._state.repairs.serve(now):
-            self._send_records(node, mask, wants=True)
+            self._send_records(node_id, mask, wants=True)
 
-    def _send_records(self, node: NodeId, mask: int, *, wants: bool) -> None:
-        entries = (e for e in self._state.table.entries.values() if mask >> bucket_of(e.node) & 1)
+    def _send_records(self, node_id: NodeId, mask: int, *, wants: bool) -> None:
+        entries = (
+            e for e in self._state.table.entries.values() if mask >> bucket_of(e.node_id) & 1
+        )
         for number, page in enumerate(self._pages(entries, own_first=False)):
             self._state.out.stream(
-                node, BucketRecords(self._state.cluster, mask, wants and number == 0, records=page)
+                node_id,
+                BucketRecords(self._state.cluster, mask, wants and number == 0, records=page),
             )
 
     def on_bucket_records(
-        self, part: BucketRecords, sender: GossipSender, node: NodeId, now: float
+        self, part: BucketRecords, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         if self._state.has_left or not self._state.same_cluster(sender.boot, part.cluster):
             return
         before = self._state.changes
-        self._merge(part.records, sender, node, now)
+        self._merge(part.records, sender, node_id, now)
         if self._state.changes > before:
             self._state.out.note(notes.DigestRepaired(self._state.changes - before))
         if part.wants:
-            self._send_records(node, part.mask, wants=False)
+            self._send_records(node_id, part.mask, wants=False)
 
     def _pages(self, entries: Iterable[MemberEntry], *, own_first: bool) -> Iterator[list[Record]]:
         head: list[Record] = list(self._records_of(self._state.me)) if own_first else []
@@ -152,7 +155,7 @@ class StateExchange:
         is_client = CLIENT in entry.labels
         if entry.state is MemberState.DEAD:
             yield DeadUpdate(
-                entry.node,
+                entry.node_id,
                 entry.incarnation,
                 (),
                 EvidenceKind.REFUSED if entry.is_refused else EvidenceKind.SILENCE,
@@ -165,7 +168,7 @@ class StateExchange:
             return
         if entry.state is MemberState.LEFT:
             yield LeftUpdate(
-                entry.node,
+                entry.node_id,
                 entry.incarnation,
                 age,
                 None,
@@ -182,7 +185,7 @@ class StateExchange:
             yield UserState(entry.boot, kind, *entry.states[kind])
 
     def _merge(
-        self, records: Sequence[Record], sender: GossipSender, node: NodeId, now: float
+        self, records: Sequence[Record], sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         """Apply records of another table. Deaths that this node does not know are verified."""
         disputed: list[DeadUpdate] = []
@@ -192,8 +195,8 @@ class StateExchange:
                 disputed.append(record)
             else:
                 self._updates.on_update(record, sender, now)
-        for record in self._notify_accused(disputed, node, now):
-            self._verify_death(record, node, now)
+        for record in self._notify_accused(disputed, node_id, now):
+            self._verify_death(record, node_id, now)
 
     def _disputes(self, record: DeadUpdate) -> bool:
         entry = self._state.table.entries.get(record.node)
@@ -205,7 +208,7 @@ class StateExchange:
         )
 
     def _notify_accused(
-        self, disputed: list[DeadUpdate], node: NodeId, now: float
+        self, disputed: list[DeadUpdate], node_id: NodeId, now: float
     ) -> list[DeadUpdate]:
         """Notify accused members, if there are several, so that they can refute.
 
@@ -226,19 +229,19 @@ class StateExchange:
                 self._state.out.send(address, DeadNotice(record.incarnation, int(MemberState.DEAD)))
                 has_notified = True
         if has_notified:
-            self._state.timers.set(("merge", node), now + MERGE_DELAY)
+            self._state.timers.set(("merge", node_id), now + MERGE_DELAY)
         return due
 
-    def on_merge(self, node: NodeId, now: float) -> None:
-        entry = self._state.table.entries.get(node)
+    def on_merge(self, node_id: NodeId, now: float) -> None:
+        entry = self._state.table.entries.get(node_id)
         if entry is not None and entry.present and not self._state.has_left:
-            self._state.send_buckets(entry.node)
+            self._state.send_buckets(entry.node_id)
 
-    def _verify_death(self, record: DeadUpdate, node: NodeId, now: float) -> None:
+    def _verify_death(self, record: DeadUpdate, node_id: NodeId, now: float) -> None:
         if not self._disputes(record):
             return
         entry = self._state.table.entries[record.node]
-        self._updates.doubt(record, record.accusers or (node,), now)
+        self._updates.doubt(record, record.accusers or (node_id,), now)
         healthy = self._state.awareness.effective_score(
             now
         ) < UNHEALTHY_SCORE and self._state.may_accuse(now)
@@ -247,7 +250,7 @@ class StateExchange:
 
     def on_full_sync(self, _: object, now: float) -> None:
         for entry in self._state.pick(1, lambda entry: entry.state is MemberState.ALIVE):
-            self.push_pull(entry.node, wants=True)
+            self.push_pull(entry.node_id, wants=True)
         self.schedule_full_sync(now)
 
     def schedule_full_sync(self, now: float) -> None:

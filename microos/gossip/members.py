@@ -62,7 +62,7 @@ class MemberState(IntEnum):
 class LocalMember(msgspec.Struct, frozen=True):
     """The identity of this node."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     name: str
     """A readable name. 1..`limits.NAME_TEXT` bytes."""
@@ -75,7 +75,7 @@ class LocalMember(msgspec.Struct, frozen=True):
 class GossipMember(msgspec.Struct, frozen=True):
     """An immutable snapshot of one member, as this node sees it."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     """0 if this node knows only its death or leave."""
     name: str
@@ -123,13 +123,13 @@ def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
 
 def _age_key(member: GossipMember) -> tuple[bool, float, NodeId]:
     """Return a sort key. Among members that share a name, the newest has the greatest key."""
-    return member.state <= MemberState.SUSPECT, member.since, member.node
+    return member.state <= MemberState.SUSPECT, member.since, member.node_id
 
 
 class SavedMember(msgspec.Struct, frozen=True, array_like=True):
     """Another member, as stored in the member file."""
 
-    node: NodeId
+    node_id: NodeId
     name: str
     address: Address
     state: MemberState
@@ -147,7 +147,7 @@ class MemberFile(msgspec.Struct, frozen=True, array_like=True):
 class MemberEntry(msgspec.Struct, eq=False):
     """One member in the table."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     name: str
     address: Address
@@ -216,14 +216,14 @@ class GossipTable:
 
     def add(self, entry: MemberEntry) -> None:
         """Add an unknown member. Cost: O(log n) and one memmove."""
-        assert entry.node not in self.entries
-        self.entries[entry.node] = entry
+        assert entry.node_id not in self.entries
+        self.entries[entry.node_id] = entry
         if entry.boot:
             self.boots[entry.boot] = entry
         self.identify(entry, entry.name, entry.address)
         self.dead += entry.state is MemberState.DEAD
         if entry.present:
-            insort(self.ring, _ring_position(entry.node))
+            insort(self.ring, _ring_position(entry.node_id))
         self.changed(entry)
 
     def move(self, entry: MemberEntry, incarnation: int, state: MemberState, now: float) -> None:
@@ -237,9 +237,9 @@ class GossipTable:
         entry.expiring = False
         self.dead += entry.state is MemberState.DEAD
         if was_present and not entry.present:
-            del self.ring[bisect_left(self.ring, _ring_position(entry.node))]
+            del self.ring[bisect_left(self.ring, _ring_position(entry.node_id))]
         elif entry.present and not was_present:
-            insort(self.ring, _ring_position(entry.node))
+            insort(self.ring, _ring_position(entry.node_id))
         self.changed(entry)
 
     def set_boot(self, entry: MemberEntry, boot: BootId) -> None:
@@ -257,12 +257,12 @@ class GossipTable:
         self._unindex(entry)
         entry.name, entry.address = name, address
         for key in (name, address):
-            self._index.setdefault(key, {})[entry.node] = entry
+            self._index.setdefault(key, {})[entry.node_id] = entry
 
     def _unindex(self, entry: MemberEntry) -> None:
         for key in (entry.name, entry.address):
             found = self._index.get(key, {})
-            found.pop(entry.node, None)
+            found.pop(entry.node_id, None)
             if not found:
                 self._index.pop(key, None)
 
@@ -276,7 +276,7 @@ class GossipTable:
         """Update digest and snapshot after `entry` has changed."""
         self.invalidate(entry)
         share = _share(entry)
-        self.digest.replace(entry.node, entry.share, share)
+        self.digest.replace(entry.node_id, entry.share, share)
         entry.share = share
 
     def invalidate(self, entry: MemberEntry) -> None:
@@ -287,25 +287,25 @@ class GossipTable:
     def remove(self, entry: MemberEntry) -> None:
         """Remove a dead or left member."""
         assert not entry.present
-        self.digest.replace(entry.node, entry.share, 0)
+        self.digest.replace(entry.node_id, entry.share, 0)
         self.dead -= entry.state is MemberState.DEAD
         if self.boots.get(entry.boot) is entry:
             del self.boots[entry.boot]
         self._unindex(entry)
         self.record_bytes -= len(entry.body)
-        del self.entries[entry.node]
+        del self.entries[entry.node_id]
         self._members = None
 
     def members(self) -> tuple[GossipMember, ...]:
         """Return all members by node id. Cost: O(1) until something changes, then O(n)."""
         if self._members is None:
-            self._members = tuple(_view(self.entries[node]) for node in sorted(self.entries))
+            self._members = tuple(_view(self.entries[node_id]) for node_id in sorted(self.entries))
         return self._members
 
     def present(self) -> Iterator[MemberEntry]:
         """Yield alive and suspect members, including this node, in ring order."""
-        for _, node in self.ring:
-            yield self.entries[node]
+        for _, node_id in self.ring:
+            yield self.entries[node_id]
 
     def at_address(self, address: Address) -> list[MemberEntry]:
         """Return the alive and suspect members that listen at `address`."""
@@ -314,19 +314,19 @@ class GossipTable:
     def with_name(self, name: str, other_than: NodeId) -> MemberEntry | None:
         """Return an alive or suspect member with `name`, except `other_than`."""
         for entry in self._index.get(name, {}).values():
-            if entry.present and entry.node != other_than:
+            if entry.present and entry.node_id != other_than:
                 return entry
         return None
 
-    def successors(self, node: NodeId, count: int) -> list[NodeId]:
+    def successors(self, node_id: NodeId, count: int) -> list[NodeId]:
         """Return the next `count` members after `node` in the ring, or fewer if it is small."""
-        start = bisect_left(self.ring, _ring_position(node))
+        start = bisect_left(self.ring, _ring_position(node_id))
         count = min(count, len(self.ring) - 1)
         return [self.ring[(start + k) % len(self.ring)][1] for k in range(1, count + 1)]
 
-    def predecessors(self, node: NodeId, count: int) -> list[NodeId]:
+    def predecessors(self, node_id: NodeId, count: int) -> list[NodeId]:
         """Return the `count` members before `node` in the ring, nearest first."""
-        start = bisect_left(self.ring, _ring_position(node))
+        start = bisect_left(self.ring, _ring_position(node_id))
         count = min(count, len(self.ring) - 1)
         return [self.ring[(start - k) % len(self.ring)][1] for k in range(1, count + 1)]
 
@@ -337,26 +337,26 @@ class GossipTable:
             assert entry.content_incarnation <= entry.incarnation
             assert entry.share == _share(entry)
             assert not entry.expiring or not entry.present
-            fresh.replace(entry.node, 0, entry.share)
+            fresh.replace(entry.node_id, 0, entry.share)
         assert fresh.buckets == self.digest.buckets
         assert fresh.total == self.digest.total
         assert fresh.count == self.digest.count
         assert self.ring == sorted(
-            _ring_position(e.node) for e in self.entries.values() if e.present
+            _ring_position(e.node_id) for e in self.entries.values() if e.present
         )
         assert self.dead == sum(e.state is MemberState.DEAD for e in self.entries.values())
         for boot, entry in self.boots.items():
             assert entry.boot == boot
-            assert self.entries[entry.node] is entry
+            assert self.entries[entry.node_id] is entry
         assert sum(map(len, self._index.values())) == 2 * len(self.entries)
         for entry in self.entries.values():
-            assert self._index[entry.name][entry.node] is entry
-            assert self._index[entry.address][entry.node] is entry
+            assert self._index[entry.name][entry.node_id] is entry
+            assert self._index[entry.address][entry.node_id] is entry
         assert self.record_bytes == sum(len(entry.body) for entry in self.entries.values())
 
 
-def _ring_position(node: NodeId) -> tuple[int, NodeId]:
-    return u64(node.encode()), node
+def _ring_position(node_id: NodeId) -> tuple[int, NodeId]:
+    return u64(node_id.encode()), node_id
 
 
 def _share(entry: MemberEntry) -> int:
@@ -365,10 +365,10 @@ def _share(entry: MemberEntry) -> int:
     if entry.expiring:
         return 0
     if not entry.present:
-        return member_hash((entry.node, entry.incarnation, int(entry.state)))
+        return member_hash((entry.node_id, entry.incarnation, int(entry.state)))
     return member_hash(
         (
-            entry.node,
+            entry.node_id,
             entry.boot,
             entry.incarnation,
             entry.address,
@@ -381,7 +381,7 @@ def _share(entry: MemberEntry) -> int:
 def _view(entry: MemberEntry) -> GossipMember:
     if entry.view is None:
         entry.view = GossipMember(
-            node=entry.node,
+            node_id=entry.node_id,
             boot=entry.boot,
             name=entry.name,
             address=entry.address,

@@ -316,7 +316,7 @@ class DialCompleted(msgspec.Struct, frozen=True):
     """The result of a dial, including dials that the core did not request."""
 
     address: Address
-    node: NodeId | None
+    node_id: NodeId | None
     """The node that answered; None if none did."""
     boot: BootId | None
     outcome: str
@@ -326,7 +326,7 @@ class DialCompleted(msgspec.Struct, frozen=True):
 class LinkClosed(msgspec.Struct, frozen=True, gc=False):
     """The last link to a process has ended."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     clean: bool
     """Whether the other side closed it with a goodbye."""
@@ -341,5 +341,5 @@ class GossipSender(msgspec.Struct, frozen=True):
 
     boot: BootId
     address: Address
-    node: NodeId | None = None
+    node_id: NodeId | None = None
     """Set only for messages on a link, because the link's handshake identifies the node."""

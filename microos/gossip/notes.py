@@ -11,7 +11,7 @@ class MemberJoined(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("info", "joined")
 
-    node: NodeId
+    node_id: NodeId
     name: str
     address: Address
 
@@ -19,7 +19,7 @@ class MemberJoined(msgspec.Struct, frozen=True, gc=False):
 class MemberUpdated(msgspec.Struct, frozen=True, gc=False):
     """A member changed its labels or name, or a newer record of it has arrived here."""
 
-    node: NodeId
+    node_id: NodeId
 
 
 class MemberMoved(msgspec.Struct, frozen=True, gc=False):
@@ -27,7 +27,7 @@ class MemberMoved(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("info", "moved")
 
-    node: NodeId
+    node_id: NodeId
     old: Address
     new: Address
 
@@ -37,7 +37,7 @@ class MemberRestarted(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("info", "restarted")
 
-    node: NodeId
+    node_id: NodeId
     old: BootId
     new: BootId
 
@@ -47,7 +47,7 @@ class MemberSuspected(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("warning", "suspected")
 
-    node: NodeId
+    node_id: NodeId
     incarnation: Incarnation
     by: NodeId
     refused: bool
@@ -58,7 +58,7 @@ class MemberRefuted(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("info", "refuted")
 
-    node: NodeId
+    node_id: NodeId
     was: MemberState
 
 
@@ -67,7 +67,7 @@ class MemberDied(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("warning", "died")
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     refused: bool
     """Whether refused connections proved the death, instead of a timeout."""
@@ -78,13 +78,13 @@ class MemberLeft(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("info", "left")
 
-    node: NodeId
+    node_id: NodeId
 
 
 class MemberReaped(msgspec.Struct, frozen=True, gc=False):
     """A tombstone has expired."""
 
-    node: NodeId
+    node_id: NodeId
 
 
 class SelfAccused(msgspec.Struct, frozen=True, gc=False):
@@ -131,7 +131,7 @@ class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
 
     _logged_as = ("warning", "udp_blocked")
 
-    node: NodeId
+    node_id: NodeId
 
 
 class GossipStalled(msgspec.Struct, frozen=True, gc=False):

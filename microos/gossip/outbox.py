@@ -20,7 +20,7 @@ class DialRequest(msgspec.Struct, frozen=True):
     """A request for a new connection. The driver answers with a `Dialled` for the address."""
 
     address: Address
-    node: NodeId | None
+    node_id: NodeId | None
     """The node expected at the address, if known."""
     timeout: float
     """[s]"""

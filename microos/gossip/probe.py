@@ -81,7 +81,7 @@ class PendingProbe(msgspec.Struct):
     """One probe under way."""
 
     seq: int
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     address: Address
     aim: ProbePurpose
@@ -112,10 +112,10 @@ class ProbeSchedule:
         self._position = 0
         self._turn = 0
 
-    def added(self, node: NodeId) -> None:
+    def added(self, node_id: NodeId) -> None:
         """Insert a new member at a random position of the rotation."""
         place = self._random.randrange(len(self._rotation) + 1)
-        self._rotation.insert(place, node)
+        self._rotation.insert(place, node_id)
         if place < self._position:
             self._position += 1
 
@@ -148,8 +148,8 @@ class ProbeSchedule:
 
     def _round_robin(self, usable: Callable[[NodeId], bool]) -> NodeId | None:
         while self._position < len(self._rotation):
-            node = self._rotation[self._position]
+            node_id = self._rotation[self._position]
             self._position += 1
-            if usable(node):
-                return node
+            if usable(node_id):
+                return node_id
         return None

@@ -86,34 +86,34 @@ class Prober:
         self._state.timers.set(("period", ""), now + self._state.settings.probe_interval * factor)
         if self._state.table.size < 2:
             return
-        monitored = self._state.table.successors(self._state.me.node, 2)
+        monitored = self._state.table.successors(self._state.me.node_id, 2)
         self._open_monitor_links(monitored)
         target = self._next_target(monitored)
         if target is None and self.schedule.is_over:
             me = self._state.me
-            self.schedule.refill([e.node for e in self._state.table.present() if e is not me])
+            self.schedule.refill([e.node_id for e in self._state.table.present() if e is not me])
             target = self._next_target(monitored)
         if target is not None:
             self.probe(self._state.table.entries[target], ProbePurpose.PERIODIC, now)
 
     def _next_target(self, monitored: list[NodeId]) -> NodeId | None:
-        def usable(node: NodeId) -> bool:
-            entry = self._state.table.entries.get(node)
-            return entry is not None and entry.present and node not in self.probing
+        def usable(node_id: NodeId) -> bool:
+            entry = self._state.table.entries.get(node_id)
+            return entry is not None and entry.present and node_id not in self.probing
 
         return self.schedule.next(monitored, self._state.table.size, usable)
 
     def _open_monitor_links(self, monitored: list[NodeId]) -> None:
         # When a monitored process dies, its kernel closes the link, which reveals the death.
-        for node in monitored:
-            if node not in self.monitor_links:
-                self._state.out.stream(node, StreamPing(0))
+        for node_id in monitored:
+            if node_id not in self.monitor_links:
+                self._state.out.stream(node_id, StreamPing(0))
         self.monitor_links = monitored
 
     def probe(self, entry: MemberEntry, aim: ProbePurpose, now: float) -> None:
         """Probe a member. If a probe of it is already under way, only raise its aim."""
         assert entry is not self._state.me
-        if (under_way := self.probing.get(entry.node)) is not None:
+        if (under_way := self.probing.get(entry.node_id)) is not None:
             probe = self.probes[under_way]
             probe.aim = max(probe.aim, aim)
             return
@@ -123,8 +123,8 @@ class Prober:
         wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
-        self.probes[seq] = PendingProbe(seq, entry.node, entry.boot, entry.address, aim, verdict_at)
-        self.probing[entry.node] = seq
+        self.probes[seq] = PendingProbe(seq, entry.node_id, entry.boot, entry.address, aim, verdict_at)
+        self.probing[entry.node_id] = seq
         put_bounded(self.pinged, seq, (entry.boot, now))
         self.ping(seq, entry.address, entry.boot, now)
         self._state.timers.set(("ack_timeout", seq), now + wait * factor)
@@ -162,7 +162,7 @@ class Prober:
             return (
                 entry.state is MemberState.ALIVE
                 and entry.score < UNHEALTHY_SCORE
-                and entry.node != probe.node
+                and entry.node_id != probe.node_id
             )
 
         for relay in self._state.pick(self._state.settings.indirect_probes, can_relay):
@@ -177,18 +177,18 @@ class Prober:
                     int(left * 1000.0),
                 ),
             )
-        if self._state.linked.get(probe.node) == probe.boot:
-            self._state.out.stream(probe.node, StreamPing(probe.seq))
+        if self._state.linked.get(probe.node_id) == probe.boot:
+            self._state.out.stream(probe.node_id, StreamPing(probe.seq))
         else:
-            self._state.dial(probe.address, probe.node, left, "probe", now)
+            self._state.dial(probe.address, probe.node_id, left, "probe", now)
 
     def on_verdict(self, seq: int, now: float) -> None:
         probe = self.end_probe(seq)
-        entry = self._state.table.entries.get(probe.node)
+        entry = self._state.table.entries.get(probe.node_id)
         if probe.streamed:
-            if entry is not None and probe.node not in self.udp_blocked:
-                put_bounded(self.udp_blocked, probe.node, None)
-                self._state.out.note(notes.UdpBlocked(probe.node))
+            if entry is not None and probe.node_id not in self.udp_blocked:
+                put_bounded(self.udp_blocked, probe.node_id, None)
+                self._state.out.note(notes.UdpBlocked(probe.node_id))
             return
         if not self._state.may_accuse(now):
             return
@@ -205,7 +205,7 @@ class Prober:
             self.handler.declare_dead(entry, EvidenceKind.SILENCE, now)
         else:
             self.handler.accuse(
-                entry, entry.incarnation, self._state.me.node, EvidenceKind.SILENCE, now
+                entry, entry.incarnation, self._state.me.node_id, EvidenceKind.SILENCE, now
             )
 
     def on_ping(self, ping: Ping, sender: GossipSender, now: float) -> None:
@@ -242,10 +242,10 @@ class Prober:
             return
         if sender.boot == probe.boot:
             self._state.awareness.change(-1)
-            self.udp_blocked.pop(probe.node, None)
+            self.udp_blocked.pop(probe.node_id, None)
             if ack.seq > self._state.settle_seq and ack.digest == self._state.table.digest.total:
                 self._state.settle_until = -inf
-        subject = self._state.table.entries.get(probe.node)
+        subject = self._state.table.entries.get(probe.node_id)
         if subject is not None and subject.boot == probe.boot:
             if probe.aim is ProbePurpose.CONFIRM and subject.state is MemberState.SUSPECT:
                 notice = DeadNotice(subject.incarnation, int(MemberState.DEAD))
@@ -256,10 +256,10 @@ class Prober:
 
     def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
         """Discard evidence against a member, because its current process has answered."""
-        self.drop_evidence(entry.node)
-        if (suspicion := self._state.suspicions.get(entry.node)) is not None:
+        self.drop_evidence(entry.node_id)
+        if (suspicion := self._state.suspicions.get(entry.node_id)) is not None:
             suspicion.responded = True
-        if streamed and (seq := self.probing.get(entry.node)) is not None:
+        if streamed and (seq := self.probing.get(entry.node_id)) is not None:
             self.probes[seq].streamed = True
 
     def on_nack(self, nack: PingNack, sender: GossipSender, now: float) -> None:
@@ -274,7 +274,7 @@ class Prober:
             self._state.dial_to_join(called, now)
         other = self._state.table.boots.get(sender.boot)
         if probe is not None and sender.address == probe.address and other is not None:
-            subject = self._state.table.entries.get(probe.node)
+            subject = self._state.table.entries.get(probe.node_id)
             if subject is not None and other is not subject and subject.boot == probe.boot:
                 self.refusal(subject, now)
 
@@ -310,20 +310,20 @@ class Prober:
             ),
         )
 
-    def on_stream_ping(self, ping: StreamPing, _: GossipSender, node: NodeId, now: float) -> None:
+    def on_stream_ping(self, ping: StreamPing, _: GossipSender, node_id: NodeId, now: float) -> None:
         if ping.seq:
-            self._state.out.stream(node, StreamAck(ping.seq))
+            self._state.out.stream(node_id, StreamAck(ping.seq))
 
-    def on_stream_ack(self, ack: StreamAck, sender: GossipSender, node: NodeId, now: float) -> None:
+    def on_stream_ack(self, ack: StreamAck, sender: GossipSender, node_id: NodeId, now: float) -> None:
         probe = self.probes.get(ack.seq)
-        entry = self._state.table.entries.get(node)
+        entry = self._state.table.entries.get(node_id)
         if probe is not None and entry is not None and probe.boot == sender.boot == entry.boot:
             self.responded(entry, streamed=True)
 
     def end_probe(self, seq: int) -> PendingProbe:
         """Remove a probe and its timers, and return it."""
         probe = self.probes.pop(seq)
-        del self.probing[probe.node]
+        del self.probing[probe.node_id]
         self._state.timers.cancel(("ack_timeout", seq))
         self._state.timers.cancel(("verdict", seq))
         return probe
@@ -347,22 +347,22 @@ class Prober:
     def _void_probes(self) -> None:
         for seq in list(self.probes):
             self.end_probe(seq)
-        for node in list(self.investigations):
-            self.drop_evidence(node)
+        for node_id in list(self.investigations):
+            self.drop_evidence(node_id)
 
     def check(self) -> None:
         """Assert every invariant."""
         table, timers = self._state.table, self._state.timers
-        assert self.probing == {probe.node: seq for seq, probe in self.probes.items()}
+        assert self.probing == {probe.node_id: seq for seq, probe in self.probes.items()}
         for seq, probe in self.probes.items():
-            entry = table.entries[probe.node]
+            entry = table.entries[probe.node_id]
             assert entry.present
             assert entry.boot == probe.boot
             assert timers.due_at(("verdict", seq)) is not None
         for seq in self.relays:
             assert timers.due_at(("relay", seq)) is not None
-        for node in self.investigations:
-            assert table.entries[node].present
+        for node_id in self.investigations:
+            assert table.entries[node_id].present
 
     def investigate(
         self, entry: MemberEntry, needed: int, now: float, *, dial: bool = True
@@ -373,66 +373,66 @@ class Prober:
         """
         if not entry.present or entry is self._state.me or self._state.has_left:
             return
-        investigation = self.investigations.get(entry.node)
+        investigation = self.investigations.get(entry.node_id)
         if (
             investigation is not None
             and now - investigation.opened < self._state.settings.probe_interval
         ):
             return
-        self.drop_evidence(entry.node)
-        self.investigations[entry.node] = FailureEvidence(entry.boot, needed, opened=now)
+        self.drop_evidence(entry.node_id)
+        self.investigations[entry.node_id] = FailureEvidence(entry.boot, needed, opened=now)
         self.probe(entry, ProbePurpose.URGENT, now)
         if dial:
-            self.on_evidence_dial(entry.node, now)
+            self.on_evidence_dial(entry.node_id, now)
 
-    def on_evidence_dial(self, node: NodeId, now: float) -> None:
-        entry = self._state.table.entries[node]
+    def on_evidence_dial(self, node_id: NodeId, now: float) -> None:
+        entry = self._state.table.entries[node_id]
         round_trips = self.round_trips.get(entry.boot)
         high = round_trips.high if round_trips is not None else None
         wait = max(DIAL_TIMEOUT_MIN, 3.0 * (high or 0.0))
-        self._state.dial(entry.address, entry.node, wait, "evidence", now)
+        self._state.dial(entry.address, entry.node_id, wait, "evidence", now)
 
     def refusal(self, entry: MemberEntry, now: float) -> None:
         """Count a refused dial, or an answer of another process at the member's address."""
         self.investigate(entry, 2, now, dial=False)
-        investigation = self.investigations.get(entry.node)
+        investigation = self.investigations.get(entry.node_id)
         if investigation is None:
             return
         if not investigation.refused(now):
-            self._state.timers.set(("evidence_dial", entry.node), now + evidence.SPACING)
+            self._state.timers.set(("evidence_dial", entry.node_id), now + evidence.SPACING)
             return
-        self.drop_evidence(entry.node)
+        self.drop_evidence(entry.node_id)
         if self._state.may_accuse(now):
             self.handler.accuse(
-                entry, entry.incarnation, self._state.me.node, EvidenceKind.REFUSED, now
+                entry, entry.incarnation, self._state.me.node_id, EvidenceKind.REFUSED, now
             )
 
     def dial_timed_out(self, entry: MemberEntry, now: float) -> None:
-        investigation = self.investigations.get(entry.node)
+        investigation = self.investigations.get(entry.node_id)
         if (
             investigation is None
-            or self._state.timers.due_at(("evidence_dial", entry.node)) is not None
+            or self._state.timers.due_at(("evidence_dial", entry.node_id)) is not None
         ):
             return
         wait = investigation.timed_out()
         if wait is None:
-            self.drop_evidence(entry.node)
+            self.drop_evidence(entry.node_id)
         else:
-            self._state.timers.set(("evidence_dial", entry.node), now + wait)
+            self._state.timers.set(("evidence_dial", entry.node_id), now + wait)
 
-    def drop_evidence(self, node: NodeId) -> None:
-        if self.investigations.pop(node, None) is not None:
-            self._state.timers.cancel(("evidence_dial", node))
+    def drop_evidence(self, node_id: NodeId) -> None:
+        if self.investigations.pop(node_id, None) is not None:
+            self._state.timers.cancel(("evidence_dial", node_id))
 
     def verify(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
         """Verify an accusation, if this node is among the member's nearest predecessors."""
         if self._state.has_left:
             return
-        near = self._state.table.predecessors(entry.node, self._state.settings.verifiers)
-        if self._state.me.node not in near:
+        near = self._state.table.predecessors(entry.node_id, self._state.settings.verifiers)
+        if self._state.me.node_id not in near:
             return
         if kind is EvidenceKind.REFUSED:
-            if self._state.me.node not in self._state.suspicions[entry.node].refused:
+            if self._state.me.node_id not in self._state.suspicions[entry.node_id].refused:
                 self.investigate(entry, 1, now)
-        elif entry.node not in self.probing:
+        elif entry.node_id not in self.probing:
             self.probe(entry, ProbePurpose.VERIFY, now)

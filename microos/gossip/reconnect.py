@@ -61,7 +61,7 @@ class JoinOutcome(msgspec.Struct, frozen=True):
 
     outcome: str
     """An outcome as in `Dialled`, or `rejected:` with the reason of a `Refuse`."""
-    node: NodeId | None = None
+    node_id: NodeId | None = None
     """The node that answered."""
     holder: Address | None = None
     """If the reason is `name`: the address of the member that already uses the name."""

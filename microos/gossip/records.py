@@ -80,15 +80,15 @@ class RecordFetcher:
         return bool(self._pulls)
 
     def start(self, entry: MemberEntry, sender: GossipSender | None, now: float) -> None:
-        under_way = self._pulls.get(entry.node)
+        under_way = self._pulls.get(entry.node_id)
         if under_way is not None and under_way.hash == entry.announced_hash:
             return
         forwarder = self._state.table.boots.get(sender.boot) if sender is not None else None
-        source = forwarder.node if forwarder is not None and forwarder.present else entry.node
-        self.end(entry.node)
-        self._pulls[entry.node] = PendingPull(entry.announced_hash, entry.announced_size, source)
+        source = forwarder.node_id if forwarder is not None and forwarder.present else entry.node_id
+        self.end(entry.node_id)
+        self._pulls[entry.node_id] = PendingPull(entry.announced_hash, entry.announced_size, source)
         self._state.timers.set(
-            ("pull", entry.node), now + PULL_SPREAD * self._state.random.random()
+            ("pull", entry.node_id), now + PULL_SPREAD * self._state.random.random()
         )
 
     def on_pull(self, owner: NodeId, now: float) -> None:
@@ -121,15 +121,15 @@ class RecordFetcher:
                     table.set_record(entry, b"", 0)
         return table.record_bytes <= room
 
-    def end(self, node: NodeId) -> None:
-        pull = self._pulls.pop(node, None)
+    def end(self, node_id: NodeId) -> None:
+        pull = self._pulls.pop(node_id, None)
         if pull is not None:
-            self._state.timers.cancel(("pull", node))
+            self._state.timers.cancel(("pull", node_id))
             if pull.has_begun:
                 self._reserved -= pull.size
 
     def on_record_pull(
-        self, request: RecordPull, sender: GossipSender, node: NodeId, now: float
+        self, request: RecordPull, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         entry = self._state.table.entries.get(request.node)
         if entry is None or entry.body_hash != request.hash or not entry.body:
@@ -137,23 +137,23 @@ class RecordFetcher:
         else:
             part = entry.body[request.offset : request.offset + PAGE_BYTES]
             answer = RecordPart(request.node, request.hash, request.offset, len(entry.body), part)
-        self._state.out.stream(node, answer)
+        self._state.out.stream(node_id, answer)
 
     def on_record_part(
-        self, part: RecordPart, sender: GossipSender, node: NodeId, now: float
+        self, part: RecordPart, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         pull = self._pulls.get(part.node)
         if pull is None or not pull.has_begun or pull.hash != part.hash:
             return
         if part.size == 0:
             # The owner lacks a record only if it has replaced it. Its new Alive is on the way.
-            soon = PULL_SPREAD if node != part.node else self._state.settings.probe_interval
+            soon = PULL_SPREAD if node_id != part.node else self._state.settings.probe_interval
             self._state.timers.set(("pull", part.node), now + soon)
             return
         if not pull.add(part.offset, part.body):
             return
         if not pull.is_complete:
-            pull.source = node
+            pull.source = node_id
             self.on_pull(part.node, now)
             return
         body = bytes(pull.body)
@@ -170,7 +170,7 @@ class RecordFetcher:
     def check(self) -> None:
         """Assert every invariant."""
         assert self._reserved == sum(p.size for p in self._pulls.values() if p.has_begun)
-        for node, pull in self._pulls.items():
-            assert pull.hash == self._state.table.entries[node].announced_hash
+        for node_id, pull in self._pulls.items():
+            assert pull.hash == self._state.table.entries[node_id].announced_hash
             assert len(pull.body) <= pull.size
-            assert self._state.timers.due_at(("pull", node)) is not None
+            assert self._state.timers.due_at(("pull", node_id)) is not None

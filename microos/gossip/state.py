@@ -76,7 +76,7 @@ class AnnouncementSigner(Protocol):
     def sign(self, announcement: bytes) -> bytes:
         """Return this node's proof."""
 
-    def is_valid(self, node: NodeId, announcement: bytes, proof: bytes) -> bool:
+    def is_valid(self, node_id: NodeId, announcement: bytes, proof: bytes) -> bool:
         """Return whether `node` is a member and has made the announcement."""
 
 
@@ -108,7 +108,7 @@ class GossipState:
         """The time of the current call into the core [s]."""
         incarnation = Incarnation(max(reserved + 1, wall_ms))
         self.me = MemberEntry(
-            node=me.node,
+            node_id=me.node_id,
             boot=me.boot,
             name=me.name,
             address=me.address,
@@ -142,7 +142,7 @@ class GossipState:
         self.former_members = tuple(
             known
             for known in (remembered.members if remembered is not None else ())
-            if known.node != me.node and known.address != me.address
+            if known.node_id != me.node_id and known.address != me.address
         )
         """The other members of this node's previous run, including dead ones."""
         self.has_saved_others = False
@@ -186,7 +186,7 @@ class GossipState:
     def own_announcement(self) -> AliveUpdate | LeftUpdate:
         """Return this node's announcement about itself."""
         if self.has_left:
-            return LeftUpdate(self.me.node, self.me.incarnation, 0.0)
+            return LeftUpdate(self.me.node_id, self.me.incarnation, 0.0)
         return self.alive_of(self.me)
 
     def alive_of(self, entry: MemberEntry) -> AliveUpdate:
@@ -205,7 +205,7 @@ class GossipState:
     def _alive_of(self, entry: MemberEntry) -> AliveUpdate:
         here = entry.body_hash == entry.announced_hash
         return AliveUpdate(
-            node=entry.node,
+            node=entry.node_id,
             boot=entry.boot,
             incarnation=Incarnation(entry.content_incarnation),
             name=entry.name,
@@ -223,17 +223,17 @@ class GossipState:
 
         Accusers with a refused connection take precedence.
         """
-        suspicion = self.suspicions[entry.node]
+        suspicion = self.suspicions[entry.node_id]
         kind = EvidenceKind.REFUSED if suspicion.refused else EvidenceKind.SILENCE
         accusers = suspicion.refused or suspicion.accusers
-        return SuspectUpdate(entry.node, entry.incarnation, min(accusers), kind)
+        return SuspectUpdate(entry.node_id, entry.incarnation, min(accusers), kind)
 
     def raise_incarnation(self, incarnation: int, now: float) -> None:
         """Announce this node in a higher incarnation."""
         self.me.content_incarnation = incarnation
         self.table.move(self.me, incarnation, MemberState.ALIVE, now)
         self.reserve_incarnations()
-        self.spread(("member", self.me.node), self.own_announcement(), now)
+        self.spread(("member", self.me.node_id), self.own_announcement(), now)
 
     def spread(self, subject: Subject, message: DatagramMessage, now: float) -> None:
         """Queue an update that changed the table, and send it after a short delay."""
@@ -293,8 +293,8 @@ class GossipState:
         picked: dict[NodeId, MemberEntry] = {}
         for _ in range(4 * count + 4):
             entry = self.table.entries[ring[self.random.randrange(len(ring))][1]]
-            if entry is not self.me and entry.node not in picked and usable(entry):
-                picked[entry.node] = entry
+            if entry is not self.me and entry.node_id not in picked and usable(entry):
+                picked[entry.node_id] = entry
                 if len(picked) == count:
                     break
         return list(picked.values())
@@ -309,13 +309,13 @@ class GossipState:
         return self.seq
 
     def dial(
-        self, address: Address, node: NodeId | None, timeout: float, purpose: str, now: float
+        self, address: Address, node_id: NodeId | None, timeout: float, purpose: str, now: float
     ) -> None:
         """Request a dial, unless one to this address for this purpose is under way."""
         if now < self.dialling.get((address, purpose), -inf):
             return
         put_bounded(self.dialling, (address, purpose), now + timeout + 1.0)
-        self.out.dial(DialRequest(address, node, timeout))
+        self.out.dial(DialRequest(address, node_id, timeout))
 
     def dial_to_join(self, address: Address, now: float) -> None:
         """Dial `address` to exchange tables with the node there."""
@@ -326,12 +326,12 @@ class GossipState:
     def save_answer(self, address: Address, answer: JoinOutcome) -> None:
         """Store the result of an attempt to join at `address`; note a refusal once."""
         before = self.answers.get(address)
-        if answer.outcome == "ok" and before is not None and before.node == answer.node:
+        if answer.outcome == "ok" and before is not None and before.node_id == answer.node_id:
             return  # The exchange of tables that follows decides whether this node may join.
         put_bounded(self.answers, address, answer)
         if answer.is_refusal and (before is None or before.outcome != answer.outcome):
             reason = answer.outcome.removeprefix("rejected:")
-            self.out.note(notes.JoinRejected(reason, answer.node, address))
+            self.out.note(notes.JoinRejected(reason, answer.node_id, address))
 
     def set_score(self, entry: MemberEntry, score: int) -> None:
         """Store a member's own health score."""
@@ -339,9 +339,9 @@ class GossipState:
             entry.score = score
             self.table.invalidate(entry)
 
-    def send_buckets(self, node: NodeId) -> None:
+    def send_buckets(self, node_id: NodeId) -> None:
         """Start a repair with `node`."""
-        self.out.stream(node, BucketDigests(self.cluster, tuple(self.table.digest.buckets)))
+        self.out.stream(node_id, BucketDigests(self.cluster, tuple(self.table.digest.buckets)))
 
     def reserve_incarnations(self) -> None:
         """Reserve more incarnations when half of the reserved ones are used."""
@@ -365,7 +365,7 @@ class GossipState:
     def save(self) -> None:
         """Write the member file."""
         known = tuple(
-            SavedMember(e.node, e.name, e.address, e.state)
+            SavedMember(e.node_id, e.name, e.address, e.state)
             for e in self.table.entries.values()
             if e is not self.me and e.state is not MemberState.LEFT and e.address.host
         )

@@ -77,7 +77,7 @@ class UpdateHandler:
         if entry is None or entry.present:
             return True
         # From a dead or left member, accept only an announcement about itself.
-        return isinstance(message, AliveUpdate) and message.node == entry.node
+        return isinstance(message, AliveUpdate) and message.node == entry.node_id
 
     def is_proven(self, update: DatagramMessage) -> bool:
         """Return whether a new announcement was made by its member.
@@ -89,14 +89,14 @@ class UpdateHandler:
         if prover is None or not isinstance(update, AliveUpdate | UserState):
             return True
         if isinstance(update, AliveUpdate):
-            node, entry = update.node, table.entries.get(update.node)
+            node_id, entry = update.node, table.entries.get(update.node)
             is_new = entry is None or update.incarnation > entry.content_incarnation
         else:
             entry = table.boots.get(update.boot)
             if entry is None:
                 return True  # Nothing is known about this process.
-            node, is_new = entry.node, update.version > entry.states.get(update.kind, (0,))[0]
-        if is_new and not prover.is_valid(node, signed_part(update), update.proof):
+            node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
+        if is_new and not prover.is_valid(node_id, signed_part(update), update.proof):
             self._state.out.note(notes.GossipDropped("proof"))
             return False
         return True
@@ -135,7 +135,7 @@ class UpdateHandler:
                 self.on_user_state(message, now)
 
     def on_alive(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
-        if update.node == self._state.me.node:
+        if update.node == self._state.me.node_id:
             self.on_alive_self(update, sender, now)
             return
         if update.boot == self._state.me.boot:
@@ -165,7 +165,7 @@ class UpdateHandler:
             self._apply_content(entry, update, sender, now)
             self._state.table.changed(entry)
             if not entry.present:
-                self._pulls.end(entry.node)
+                self._pulls.end(entry.node_id)
             return
         joined = entry.incarnation < 0
         was, old_boot, old_address = entry.state, entry.boot, entry.address
@@ -174,42 +174,42 @@ class UpdateHandler:
         self._state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
         if was > MemberState.SUSPECT:
             self._revive(entry)
-        self._state.spread(("member", entry.node), update, now)
+        self._state.spread(("member", entry.node_id), update, now)
         self._state.save_soon(now)
         if joined or was is MemberState.LEFT:
-            self._state.out.note(notes.MemberJoined(entry.node, entry.name, entry.address))
-            other = self._state.table.with_name(entry.name, entry.node)
+            self._state.out.note(notes.MemberJoined(entry.node_id, entry.name, entry.address))
+            other = self._state.table.with_name(entry.name, entry.node_id)
             if other is not None:
-                pair = (min(entry.node, other.node), max(entry.node, other.node))
+                pair = (min(entry.node_id, other.node_id), max(entry.node_id, other.node))
                 self._state.out.note(notes.NameConflict(entry.name, pair))
         elif old_boot != entry.boot:
-            self._state.out.note(notes.MemberRestarted(entry.node, old_boot, entry.boot))
+            self._state.out.note(notes.MemberRestarted(entry.node_id, old_boot, entry.boot))
         elif was is not MemberState.ALIVE:
-            self._state.out.note(notes.MemberRefuted(entry.node, was))
+            self._state.out.note(notes.MemberRefuted(entry.node_id, was))
         if not joined and old_address != entry.address:
-            self._state.out.note(notes.MemberMoved(entry.node, old_address, entry.address))
+            self._state.out.note(notes.MemberMoved(entry.node_id, old_address, entry.address))
         if changed and not joined:
-            self._state.out.note(notes.MemberUpdated(entry.node))
+            self._state.out.note(notes.MemberUpdated(entry.node_id))
         if (
             not joined
             and (was is MemberState.DEAD or old_boot != entry.boot)
             and self._state.repairs.start(now)
         ):
             # The member may have lost its table, or both sides missed updates meanwhile.
-            self._state.send_buckets(entry.node)
+            self._state.send_buckets(entry.node_id)
         if sender is not None and sender.boot == update.boot and sender.address == update.address:
             # The member itself sent this from its address, so no other member listens there.
             for previous in self._state.others_at(entry.address):
                 if previous is not entry:
                     self._prober.refusal(previous, now)
 
-    def _add_unknown(self, node: NodeId, now: float) -> MemberEntry | None:
+    def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
         """Add and return an entry that any update overrides, or None if the table is full."""
         if len(self._state.table.entries) >= MEMBERS_MAX:
             self._state.out.note(notes.GossipDropped("members"))
             return None
         entry = MemberEntry(
-            node=node,
+            node_id=node_id,
             boot=BootId(0),
             name="",
             address=Address("", 0),
@@ -230,9 +230,9 @@ class UpdateHandler:
         """Store a member's announced data; return whether name, labels or record changed."""
         if update.boot != entry.boot:
             # Evidence against the old process does not count against the new one.
-            if (seq := self._prober.probing.get(entry.node)) is not None:
+            if (seq := self._prober.probing.get(entry.node_id)) is not None:
                 self._prober.end_probe(seq)
-            self._prober.drop_evidence(entry.node)
+            self._prober.drop_evidence(entry.node_id)
             self._prober.round_trips.pop(entry.boot, None)
         self._state.table.set_boot(entry, update.boot)
         changed = entry.labels != update.labels or entry.name != update.name
@@ -241,9 +241,9 @@ class UpdateHandler:
         entry.announced_hash, entry.announced_size = update.record_hash, update.record_size
         entry.content_incarnation = update.incarnation
         if update.record_hash == entry.body_hash:
-            self._pulls.end(entry.node)
+            self._pulls.end(entry.node_id)
         elif update.record_hash == record_hash(update.brief, self._state.prover):
-            self._pulls.end(entry.node)
+            self._pulls.end(entry.node_id)
             self._state.table.set_record(entry, update.brief, update.record_hash)
             changed = True
         else:
@@ -272,7 +272,7 @@ class UpdateHandler:
             self._state.out.send(sender.address, self._state.own_announcement())
 
     def on_suspect(self, update: SuspectUpdate, sender: GossipSender | None, now: float) -> None:
-        if update.node == self._state.me.node:
+        if update.node == self._state.me.node_id:
             self._refute(update.incarnation, update.accuser, sender, now)
             return
         entry = self._state.table.entries.get(update.node)
@@ -292,9 +292,9 @@ class UpdateHandler:
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
             if refused:
                 suspicion.refuse(by, now)
-            self._state.out.note(notes.MemberSuspected(entry.node, entry.incarnation, by, refused))
+            self._state.out.note(notes.MemberSuspected(entry.node_id, entry.incarnation, by, refused))
         elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
-            suspicion = self._state.suspicions[entry.node]
+            suspicion = self._state.suspicions[entry.node_id]
             is_new = suspicion.confirm(by)
             if refused:
                 is_new = suspicion.refuse(by, now) or is_new
@@ -302,10 +302,10 @@ class UpdateHandler:
                 return
         else:
             return
-        update = SuspectUpdate(entry.node, Incarnation(incarnation), by, kind)
-        self._state.spread(("member", entry.node), update, now)
-        self._state.timers.set(("suspect", entry.node), max(now, suspicion.deadline))
-        if by != self._state.me.node:
+        update = SuspectUpdate(entry.node_id, Incarnation(incarnation), by, kind)
+        self._state.spread(("member", entry.node_id), update, now)
+        self._state.timers.set(("suspect", entry.node_id), max(now, suspicion.deadline))
+        if by != self._state.me.node_id:
             self._prober.verify(entry, kind, now)
             return
         # This node is the accuser: inform the suspect first, then its verifiers.
@@ -313,9 +313,11 @@ class UpdateHandler:
         if self._state.timers.due_at(("remind", "")) is None:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
         if refused:
-            for node in self._state.table.predecessors(entry.node, self._state.settings.verifiers):
-                if node != self._state.me.node:
-                    self._state.out.send(self._state.table.entries[node].address, update)
+            for node_id in self._state.table.predecessors(
+                entry.node_id, self._state.settings.verifiers
+            ):
+                if node_id != self._state.me.node_id:
+                    self._state.out.send(self._state.table.entries[node_id].address, update)
 
     def _begin_suspicion(
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
@@ -336,50 +338,52 @@ class UpdateHandler:
             refused_wait=self._state.settings.refused_wait,
         )
         self._state.table.move(entry, incarnation, MemberState.SUSPECT, now)
-        self._state.suspicions[entry.node] = suspicion
+        self._state.suspicions[entry.node_id] = suspicion
         return suspicion
 
     def on_remind(self, _: object, now: float) -> None:
         """Accuse some suspects again: they could not refute while this node was cut off."""
         if self._state.has_left:
             return
-        me = self._state.me.node
-        accused = [node for node, each in self._state.suspicions.items() if me in each.accusers]
-        for node in self._state.random.sample(accused, min(REMINDERS, len(accused))):
-            entry = self._state.table.entries[node]
+        me = self._state.me.node_id
+        accused = [
+            node_id for node_id, each in self._state.suspicions.items() if me in each.accusers
+        ]
+        for node_id in self._state.random.sample(accused, min(REMINDERS, len(accused))):
+            entry = self._state.table.entries[node_id]
             self._state.out.send(entry.address, self._state.accusation(entry))
         if accused:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
 
-    def on_suspicion(self, node: NodeId, now: float) -> None:
-        entry = self._state.table.entries[node]
-        suspicion = self._state.suspicions[entry.node]
+    def on_suspicion(self, node_id: NodeId, now: float) -> None:
+        entry = self._state.table.entries[node_id]
+        suspicion = self._state.suspicions[entry.node_id]
         if not self._state.may_accuse(now):
             later = max(self._state.settle_until, now + self._state.settings.probe_interval)
-            self._state.timers.set(("suspect", entry.node), later)
+            self._state.timers.set(("suspect", entry.node_id), later)
         elif suspicion.deadline > now:
             # An Ack cancelled refusals, which moved the deadline.
-            self._state.timers.set(("suspect", entry.node), suspicion.deadline)
+            self._state.timers.set(("suspect", entry.node_id), suspicion.deadline)
         else:
             kind = EvidenceKind.REFUSED if suspicion.proven else EvidenceKind.SILENCE
             self.declare_dead(entry, kind, now)
 
     def declare_dead(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
-        suspicion = self._state.suspicions[entry.node]
+        suspicion = self._state.suspicions[entry.node_id]
         accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:16]
-        update = DeadUpdate(entry.node, entry.incarnation, accusers, kind, 0.0)
+        update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, 0.0)
         # Inform the member first: if it is alive, it can refute at once.
         self._state.out.send(entry.address, update)
         self.on_gone(update, None, now)
 
     def _end_suspicion(self, entry: MemberEntry) -> None:
-        if self._state.suspicions.pop(entry.node, None) is not None:
-            self._state.timers.cancel(("suspect", entry.node))
+        if self._state.suspicions.pop(entry.node_id, None) is not None:
+            self._state.timers.cancel(("suspect", entry.node_id))
 
     def on_gone(
         self, update: DeadUpdate | LeftUpdate, sender: GossipSender | None, now: float
     ) -> None:
-        if update.node == self._state.me.node:
+        if update.node == self._state.me.node_id:
             accuser = (
                 update.by if isinstance(update, LeftUpdate) else next(iter(update.accusers), None)
             )
@@ -395,7 +399,7 @@ class UpdateHandler:
         """Only suspect a member that others have declared dead."""
         entry = self._state.table.entries[update.node]
         for accuser in accusers:
-            if accuser != entry.node:
+            if accuser != entry.node_id:
                 self.accuse(entry, update.incarnation, accuser, EvidenceKind.SILENCE, now)
 
     def _is_doubtful(self, update: DeadUpdate, now: float) -> bool:
@@ -430,9 +434,9 @@ class UpdateHandler:
             return False
         was = entry.state
         self._end_suspicion(entry)
-        self._prober.drop_evidence(entry.node)
-        self._pulls.end(entry.node)
-        if (seq := self._prober.probing.get(entry.node)) is not None:
+        self._prober.drop_evidence(entry.node_id)
+        self._pulls.end(entry.node_id)
+        if (seq := self._prober.probing.get(entry.node_id)) is not None:
             self._prober.end_probe(seq)
         if not entry.address.host:
             self._state.table.identify(entry, update.name, Address(update.host, update.port))
@@ -445,10 +449,10 @@ class UpdateHandler:
         entry.expiring = update.age >= lifetime / 2.0
         self._state.table.changed(entry)
         if entry.expiring:
-            self._state.timers.cancel(("expiring", entry.node))
+            self._state.timers.cancel(("expiring", entry.node_id))
         else:
-            self._state.timers.set(("expiring", entry.node), entry.since + lifetime / 2.0)
-        self._state.timers.set(("forget", entry.node), entry.since + lifetime)
+            self._state.timers.set(("expiring", entry.node_id), entry.since + lifetime / 2.0)
+        self._state.timers.set(("forget", entry.node_id), entry.since + lifetime)
         self._state.save_soon(now)
         if (
             seed := self._state.seeds.get(entry.address)
@@ -456,16 +460,16 @@ class UpdateHandler:
             seed.reset(now)
             self._state.timers.set(("seed", entry.address), now + reconnect.FIRST_DELAY)
         if state is MemberState.DEAD and was <= MemberState.SUSPECT:
-            self._state.out.note(notes.MemberDied(entry.node, entry.boot, entry.is_refused))
+            self._state.out.note(notes.MemberDied(entry.node_id, entry.boot, entry.is_refused))
         elif state is MemberState.LEFT and was is not MemberState.LEFT and not unknown:
-            self._state.out.note(notes.MemberLeft(entry.node))
+            self._state.out.note(notes.MemberLeft(entry.node_id))
         self._bound_tombstones()
         return True
 
     def _revive(self, entry: MemberEntry) -> None:
-        self._prober.schedule.added(entry.node)
-        self._state.timers.cancel(("expiring", entry.node))
-        self._state.timers.cancel(("forget", entry.node))
+        self._prober.schedule.added(entry.node_id)
+        self._state.timers.cancel(("expiring", entry.node_id))
+        self._state.timers.cancel(("forget", entry.node_id))
 
     def _bound_tombstones(self) -> None:
         gone = len(self._state.table.entries) - self._state.table.size
@@ -473,24 +477,24 @@ class UpdateHandler:
             return
         state = self._state
         absent = (e for e in state.table.entries.values() if not e.present and e is not state.me)
-        oldest = min(absent, key=lambda entry: (entry.since, entry.node))
-        self._state.timers.cancel(("expiring", oldest.node))
-        self._state.timers.cancel(("forget", oldest.node))
-        self.on_forget(oldest.node, 0.0)
+        oldest = min(absent, key=lambda entry: (entry.since, entry.node_id))
+        self._state.timers.cancel(("expiring", oldest.node_id))
+        self._state.timers.cancel(("forget", oldest.node_id))
+        self.on_forget(oldest.node_id, 0.0)
 
-    def on_expiring(self, node: NodeId, now: float) -> None:
+    def on_expiring(self, node_id: NodeId, now: float) -> None:
         # A tombstone leaves the digest long before it leaves the table. Nodes forget it at
         # slightly different times, which must not make their digests differ.
-        entry = self._state.table.entries[node]
+        entry = self._state.table.entries[node_id]
         entry.expiring = True
         self._state.table.changed(entry)
 
-    def on_forget(self, node: NodeId, now: float) -> None:
-        entry = self._state.table.entries[node]
+    def on_forget(self, node_id: NodeId, now: float) -> None:
+        entry = self._state.table.entries[node_id]
         self._state.table.remove(entry)
         self._prober.round_trips.pop(entry.boot, None)
-        self._state.queue.discard(("member", entry.node))
-        self._state.out.note(notes.MemberReaped(entry.node))
+        self._state.queue.discard(("member", entry.node_id))
+        self._state.out.note(notes.MemberReaped(entry.node_id))
 
     def on_user_state(self, update: UserState, now: float) -> None:
         entry = self._state.table.boots.get(update.boot)
@@ -504,7 +508,7 @@ class UpdateHandler:
             update = self._state.proven(replace(update, version=update.version + 1, body=body))
         entry.states[update.kind] = (update.version, update.body, update.proof)
         self._state.table.changed(entry)
-        self._state.spread(("state", entry.node, str(update.kind)), update, now)
+        self._state.spread(("state", entry.node_id, str(update.kind)), update, now)
 
     def on_dead_notice(self, notice: DeadNotice, sender: GossipSender, now: float) -> None:
         if sender.boot not in self._state.foreign:

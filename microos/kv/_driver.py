@@ -479,17 +479,17 @@ class StoreDriver:
         together: dict[NodeId, list[SendRingRequest]] = {}
         for ask in asks:
             if len(asks) > 1 and isinstance(ask.request, SingleKeyRequest):
-                together.setdefault(ask.owner.node, []).append(ask)
+                together.setdefault(ask.owner.node_id, []).append(ask)
             else:
                 self._send(core, ask)
-        for node, those in together.items():
+        for node_id, those in together.items():
             for start, end in page_ranges([_size_of(ask.request) for ask in those]):
                 if end - start == 1:
                     self._send(core, those[start])
                 else:
-                    self._send_many(core, node, those[start:end])
+                    self._send_many(core, node_id, those[start:end])
 
-    def _send_many(self, core: StoreCore, node: NodeId, asks: list[SendRingRequest]) -> None:
+    def _send_many(self, core: StoreCore, node_id: NodeId, asks: list[SendRingRequest]) -> None:
         def done(outcome: Outcome) -> None:
             now, receive = self._clock.now(), core.receive
             answers = _batch_responses(outcome, len(asks))
@@ -506,7 +506,7 @@ class StoreDriver:
         requests = tuple([ask.request for ask in asks if isinstance(ask.request, SingleKeyRequest)])
         assert len(requests) == len(asks)
         deadline = max([ask.deadline for ask in asks])
-        self._post(node, RingRequestBatch(requests), deadline, done)
+        self._post(node_id, RingRequestBatch(requests), deadline, done)
 
     def _send(self, core: StoreCore, ask: SendRingRequest) -> None:
         token = ask.token
@@ -524,11 +524,11 @@ class StoreDriver:
                     core.receive(RingRequestFailed(token, True), now)
             self._pump(core)
 
-        self._post(ask.owner.node, ask.request, ask.deadline, done)
+        self._post(ask.owner.node_id, ask.request, ask.deadline, done)
 
     def _post(
         self,
-        node: NodeId,
+        node_id: NodeId,
         request: RingRequest | RingRequestBatch,
         deadline: float,
         done: Callable[[Outcome], None],
@@ -538,20 +538,20 @@ class StoreDriver:
 
         def ended(outcome: Outcome) -> None:
             nonlocal size
-            left, size = backlog.pop(node, 0) - size, 0
+            left, size = backlog.pop(node_id, 0) - size, 0
             if left:
-                backlog[node] = left
+                backlog[node_id] = left
             done(outcome)
 
         endpoint = ENDPOINTS.get(type(request), ENDPOINT)
-        if endpoint == ENDPOINT and backlog.get(node, 0) >= limits.KV_BACKLOG_BYTES:
+        if endpoint == ENDPOINT and backlog.get(node_id, 0) >= limits.KV_BACKLOG_BYTES:
             done(OverloadedError("the replica is too far behind"))
             return
         try:
             body = encode(request)
             size = len(body)
-            backlog[node] = backlog.get(node, 0) + size
-            self._kernel.calls.post(node, endpoint, body, deadline, ended)
+            backlog[node_id] = backlog.get(node_id, 0) + size
+            self._kernel.calls.post(node_id, endpoint, body, deadline, ended)
         except Exception as error:
             self._kernel.telemetry.internal_error("kv", error)
             ended(UncertainError("sending failed, so the request may have left"))

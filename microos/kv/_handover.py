@@ -36,7 +36,7 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     if all(member.owner != me for member in ring.members):
         # Probation can last for minutes, and a ring with enough members doesn't need this node.
         on_probation = any(
-            view.node == me.node and view.crashes for view in kernel.members.adverts.views()
+            view.node_id == me.node_id and view.crashes for view in kernel.members.adverts.views()
         )
         if not on_probation or len(ring.members) < limits.RING_REPLICAS:
             why = f", which is paused ({ring.paused})" if ring.paused else ""
@@ -51,7 +51,7 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
         return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{why}"
     for owner, slots in ring.holdings.items():
         if not (core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))):
-            return f"the store is still replacing the replicas of {core.name_of(owner.node)}"
+            return f"the store is still replacing the replicas of {core.name_of(owner.node_id)}"
     return ""
 
 
@@ -62,7 +62,7 @@ def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[Replica
         for view in views
         if not view.participate
         and view.state in ("alive", "suspect")
-        and (owner := ReplicaOwner(view.node, view.boot)) in ring.holdings
+        and (owner := ReplicaOwner(view.node_id, view.boot)) in ring.holdings
     ]
 
 
@@ -70,11 +70,11 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     """Return the slots that a stopping node still owns, or whose entries the owners may lack."""
     ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
     # Nodes that have just joined count too, even before gossip has delivered their advert.
-    staying = {member.node: advert_of(member) for member in kernel.members.staying()}
+    staying = {member.node_id: advert_of(member) for member in kernel.members.staying()}
     recipients = [
         view
         for view in views
-        if view.node in staying and (view.participate or staying[view.node] is NO_ADVERT)
+        if view.node_id in staying and (view.participate or staying[view.node_id] is NO_ADVERT)
     ]
     keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
@@ -87,7 +87,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         return None
     if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
         # The ring can't change any more, which is harmless if the others have everything anyway.
-        live = {ReplicaOwner(view.node, view.boot) for view in recipients if view.state == "alive"}
+        live = {ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"}
         rows = [ring.current(slot) for slot in store.slots()]
         if all(sum(owner in live for owner in row) >= sources_needed(len(row)) for row in rows):
             return None
@@ -113,8 +113,8 @@ def _obstacle(
         return reason
     if core.ring.paused:
         return f"the ring is paused ({core.ring.paused})"
-    if full := [core.name_of(view.node) for view in recipients if view.is_full]:
+    if full := [core.name_of(view.node_id) for view in recipients if view.is_full]:
         return f"kv.memory is exhausted on {', '.join(full)}"
-    if dead := [core.name_of(owner.node) for owner in down if owner not in core.ring.gone]:
+    if dead := [core.name_of(owner.node_id) for owner in down if owner not in core.ring.gone]:
         return f"these owners are down: {', '.join(dead)}"
     return ""

@@ -247,17 +247,17 @@ class Kv(Handle):
         """
         wait = self._wait(timeout)
         members, holdings = self._kernel.members.all(), self._ring().holdings
-        named = [member.node for member in members if node in (member.name, member.node)]
+        named = [member.node_id for member in members if node in (member.name, member.node_id)]
         if any(
-            m.node in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT) for m in members
+            m.node_id in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT) for m in members
         ):
-            former = {each.node for each in holdings} - {member.node for member in members}
+            former = {each.node_id for each in holdings} - {member.node_id for member in members}
             advice = "stop it first"
             if former:
                 advice += f", or use the id of a former node: {', '.join(sorted(former))}"
             raise RejectedError(f"node {node!r} is alive and cannot be declared gone; {advice}")
         ids = dict.fromkeys([*named, node])
-        owners = tuple(owner for owner in holdings if owner.node in ids)
+        owners = tuple(owner for owner in holdings if owner.node_id in ids)
         if not owners:
             raise RejectedError(
                 f"node {node!r} owns no slots, so there is nothing to give up; "

@@ -281,7 +281,7 @@ class KeyWatches:
             else:
                 self._start_over(stream)
 
-        self._post(stream.owner.node, request, self._clock.now() + 2 * POLL_SECONDS, done)
+        self._post(stream.owner.node_id, request, self._clock.now() + 2 * POLL_SECONDS, done)
 
     def _start_over(self, stream: _OwnerStream) -> None:
         def reopen() -> None:

@@ -86,7 +86,9 @@ class Logs(Handle):
         asked = nodes
         if node:
             members = self._kernel.members.all()
-            asked = {m.node for m in members if m.name == node and (not nodes or m.node in nodes)}
+            asked = {
+                m.node_id for m in members if m.name == node and (not nodes or m.node_id in nodes)
+            }
         answers, missing = await call_all(
             self._kernel, LOGS, encode(query), list[Line], timeout, nodes=asked
         )

@@ -316,10 +316,10 @@ class Monitor(Handle):
         """
         kernel = self._kernel
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
-        living = [m for m in members if m.state is MemberState.ALIVE and m.node in heard]
+        living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in heard]
         silence = (3 * len(living) + UNHEARD_PERIODS) * kernel.settings.gossip.probe_interval
         after = kernel.runtime.clock.now() - silence
-        return tuple(m.name for m in living if heard[m.node] < after and m.since < after)
+        return tuple(m.name for m in living if heard[m.node_id] < after and m.since < after)
 
 
 def _node_health(member: GossipMember, started: float) -> NodeHealth:
@@ -332,7 +332,7 @@ def _node_health(member: GossipMember, started: float) -> NodeHealth:
     is_alive = member.state is MemberState.ALIVE
     return NodeHealth(
         member.name,
-        member.node,
+        member.node_id,
         health.phase if is_alive else member.state.name.lower(),
         health.since if is_alive and health.since else started + member.since,
         services_of(member),

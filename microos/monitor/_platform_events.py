@@ -164,7 +164,7 @@ class PlatformEvents:
 
     def _joined(self, _: NodeReady) -> None:
         self._ready.set()
-        member = next(m for m in self._kernel.members.all() if m.node == self._kernel.node)
+        member = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node)
         self._add("member.joined", self._name, _about(member))
         self._services_changed(member)
 
@@ -197,12 +197,12 @@ class PlatformEvents:
 
     def _members_changed(self) -> None:
         before = self._members
-        self._members = {m.node: m for m in self._kernel.members.all() if not m.is_client}
-        for node, member in self._members.items():
-            old = before.get(node)
+        self._members = {m.node_id: m for m in self._kernel.members.all() if not m.is_client}
+        for node_id, member in self._members.items():
+            old = before.get(node_id)
             if old is member:
                 continue
-            if node == self._kernel.node:
+            if node_id == self._kernel.node:
                 self._services_changed(member)
             elif old is not None and old.boot == member.boot:  # A new process announces itself.
                 was_here, is_here = (
@@ -211,9 +211,9 @@ class PlatformEvents:
                 )
                 if was_here and not is_here:
                     kind = "left" if member.state is MemberState.LEFT else "died"
-                    self._moved(member, kind, "disappeared", f"{node}.{member.incarnation}")
+                    self._moved(member, kind, "disappeared", f"{node_id}.{member.incarnation}")
                 elif is_here and not was_here:
-                    self._moved(member, "joined", "appeared", f"{node}.{old.incarnation}")
+                    self._moved(member, "joined", "appeared", f"{node_id}.{old.incarnation}")
 
     def _moved(self, member: GossipMember, kind: str, kind_of_services: str, id: str) -> None:
         """Report that a member and its services are gone, or that they are back."""
@@ -234,7 +234,7 @@ class PlatformEvents:
 
     def _ring_changed(self, event: RingEpochProposed) -> None:
         nodes = sorted(
-            self._name_of(member.node) for member in self._kernel.ring.current()[0].members
+            self._name_of(member.node_id) for member in self._kernel.ring.current()[0].members
         )
         value = {"number": event.number, "nodes": nodes}
         self._add_from_log("ring.changed", "", value, event.revision)

@@ -136,13 +136,13 @@ def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfe
     configuration = view.configuration
     if view.pending or not view.own_term_committed or configuration.outgoing:
         return None
-    if 2 * sum(_is_caught_up(view, node) for node in configuration.voters) <= len(
+    if 2 * sum(_is_caught_up(view, node_id) for node_id in configuration.voters) <= len(
         configuration.voters
     ):
         return None  # Without a majority no change can be committed.
     durable_only = any(
-        node in view.members and view.members[node].durable and not _is_decommissioned(view, node)
-        for node in configuration.voters
+        node_id in view.members and view.members[node_id].durable and not _is_decommissioned(view, node_id)
+        for node_id in configuration.voters
     )
     view = msgspec.structs.replace(view, durable_only=durable_only)
     successors = [n for n in configuration.voters if n != view.me and _is_healthy(view, n)]
@@ -157,14 +157,14 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
     """Return the voter that shall lead next: if possible, in the same region."""
     regions = {node: region_of(member.zone) for node, member in view.members.items()}
 
-    def order(node: NodeId) -> tuple[object, ...]:
+    def order(node_id: NodeId) -> tuple[object, ...]:
         return (
-            _is_stopping(view, node),
-            not _is_eligible(view, node),
-            regions.get(node) != regions.get(view.me),
-            -view.progress[node].match,
-            node < view.me,  # Else, two leaders that are cut off would take turns.
-            node,
+            _is_stopping(view, node_id),
+            not _is_eligible(view, node_id),
+            regions.get(node_id) != regions.get(view.me),
+            -view.progress[node_id].match,
+            node_id < view.me,  # Else, two leaders that are cut off would take turns.
+            node_id,
         )
 
     return min(successors, key=order)
@@ -176,9 +176,9 @@ def _is_isolated(view: AutopilotInput) -> bool:
     Another voter may reach that member. If none does, each leads for at least `dead_after`.
     """
 
-    def is_unreachable(node: NodeId) -> bool:
-        member, progress = view.members.get(node), view.progress.get(node)
-        if node == view.me or member is None or member.state != "alive" or member.linked:
+    def is_unreachable(node_id: NodeId) -> bool:
+        member, progress = view.members.get(node_id), view.progress.get(node_id)
+        if node_id == view.me or member is None or member.state != "alive" or member.linked:
             return False
         silent_since = view.healthy_since if progress is None else progress.last_contact
         # A member that was away itself soon has a link again.
@@ -193,7 +193,7 @@ def common_cluster_version(
     configuration: Configuration, members: Mapping[NodeId, MemberHealth]
 ) -> int:
     """Return the newest feature level that all members of the group and all live nodes support."""
-    alive = [node for node, member in members.items() if member.state == "alive"]
+    alive = [node_id for node_id, member in members.items() if member.state == "alive"]
     nodes = dict.fromkeys((*configuration.members(), *alive))
     return min((members[n].cluster_version if n in members else 1 for n in nodes), default=1)
 
@@ -219,22 +219,22 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     holding = [
         n for n in log_holders(configuration, view.members) if not _is_decommissioned(view, n)
     ]
-    learners = [node for node in holding if node not in configuration.voters]
+    learners = [node_id for node_id in holding if node_id not in configuration.voters]
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
     room = max(0, view.copies - (len(holding) - len(learners)))
     chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
     # Stopping nodes keep their places, so without this the log would have nowhere to go.
-    staying = [node for node in holding if not _is_stopping(view, node)]
+    staying = [node_id for node_id in holding if not _is_stopping(view, node_id)]
     lacking = min(STAYING_HOLDERS_MIN, view.copies) - len(staying)
     if lacking >= 0:
-        able = [node for node in outside if not _is_stopping(view, node)]
+        able = [node_id for node_id in outside if not _is_stopping(view, node_id)]
         chosen |= dict.fromkeys((*staying, *_best_learners(view, [], able, lacking)))
-    new = sorted(node for node in outside if node in chosen)
+    new = sorted(node_id for node_id in outside if node_id in chosen)
     if new:
         return ConfigurationChange(add_learners=tuple(new[:LEARNERS_PER_CHANGE]))
-    surplus = [node for node in learners if node not in chosen]
-    gone = [node for node in configuration.learners if _is_decommissioned(view, node)]
-    removed = [node for node in (*gone, *surplus) if node != view.me]
+    surplus = [node_id for node_id in learners if node_id not in chosen]
+    gone = [node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)]
+    removed = [node_id for node_id in (*gone, *surplus) if node_id != view.me]
     return ConfigurationChange(remove=tuple(removed[:LEARNERS_PER_CHANGE])) if removed else None
 
 
@@ -289,22 +289,22 @@ def _voters(view: AutopilotInput) -> ConfigurationChange | None:
 def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
     """Return the voters after replacing or removing those that are gone."""
     before = view.configuration.voters
-    voting = [node for node in before if not _has_left(view, node)]
+    voting = [node_id for node_id in before if not _has_left(view, node_id)]
     missing = max(0, min(len(before), _target_size(view)) - len(voting))
     voting += _best_spares(view, voting, missing)
-    dead = [node for node in voting if _is_decommissioned(view, node)]
-    stopped = [node for node in voting if _is_stopped(view, node) and node not in dead]
-    for node in (*dead, *stopped):
-        if node in dead or 2 * sum(_is_healthy(view, n) for n in voting) <= len(voting):
-            others = [n for n in voting if n != node]
-            spare, *_ = (*_best_spares(view, others, 1), node)
-            voting = [spare if n == node else n for n in voting]
-    dead = [node for node in dead if node in voting]
+    dead = [node_id for node_id in voting if _is_decommissioned(view, node_id)]
+    stopped = [node_id for node_id in voting if _is_stopped(view, node_id) and node_id not in dead]
+    for node_id in (*dead, *stopped):
+        if node_id in dead or 2 * sum(_is_healthy(view, n) for n in voting) <= len(voting):
+            others = [n for n in voting if n != node_id]
+            spare, *_ = (*_best_spares(view, others, 1), node_id)
+            voting = [spare if n == node_id else n for n in voting]
+    dead = [node_id for node_id in dead if node_id in voting]
     # Without a replacement, dead voters are removed if the group then tolerates more failures.
     # That takes one dead voter of an even number, because 4 and 5 voters need the same
     # majority. It takes two of an odd number.
     while len(dead) >= (drop := 1 + len(voting) % 2):
-        voting = [node for node in voting if node not in dead[:drop]]
+        voting = [node_id for node_id in voting if node_id not in dead[:drop]]
         dead = dead[drop:]
     return voting
 
@@ -322,10 +322,10 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
     voting = list(view.configuration.voters)
     # The leader is exchanged only if it is the only voter. Otherwise it first transfers its
     # leadership.
-    for node in [other for other in voting if other != view.me] or voting:
-        others = [other for other in voting if other != node]
+    for node_id in [other for other in voting if other != view.me] or voting:
+        others = [other for other in voting if other != node_id]
         for spare in _best_spares(view, others, 1, long_lived=True):
-            if _penalties(view, spare, others) < _penalties(view, node, others):
+            if _penalties(view, spare, others) < _penalties(view, node_id, others):
                 return [*others, spare]
     return voting
 
@@ -356,61 +356,61 @@ def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChan
     """Return the change to these voters, or None if the group would lose its majority."""
     before = view.configuration.voters
     after = tuple(sorted(voting))
-    if after == before or 2 * sum(_is_healthy(view, node) for node in after) <= len(after):
+    if after == before or 2 * sum(_is_healthy(view, node_id) for node_id in after) <= len(after):
         return None
-    dropped = [node for node in before if node not in after]
+    dropped = [node_id for node_id in before if node_id not in after]
     return ConfigurationChange(
-        add_voters=tuple(node for node in after if node not in before),
-        add_learners=tuple(node for node in dropped if not _is_decommissioned(view, node)),
-        remove=tuple(node for node in dropped if _is_decommissioned(view, node)),
+        add_voters=tuple(node_id for node_id in after if node_id not in before),
+        add_learners=tuple(node_id for node_id in dropped if not _is_decommissioned(view, node_id)),
+        remove=tuple(node_id for node_id in dropped if _is_decommissioned(view, node_id)),
     )
 
 
 # Properties of nodes.
 
 
-def _is_caught_up(view: AutopilotInput, node: NodeId) -> bool:
+def _is_caught_up(view: AutopilotInput, node_id: NodeId) -> bool:
     """Return whether the node answers and has the log, so that it counts for a majority."""
-    if node == view.me:
+    if node_id == view.me:
         return True
-    progress = view.progress.get(node)
+    progress = view.progress.get(node_id)
     if progress is None or not progress.recent_active:
         return False
     return progress.match + LAG_MAX >= view.commit
 
 
-def _is_healthy(view: AutopilotInput, node: NodeId) -> bool:
+def _is_healthy(view: AutopilotInput, node_id: NodeId) -> bool:
     """Return whether the node can serve as a voter from now on."""
-    member = view.members.get(node)
+    member = view.members.get(node_id)
     if member is None:
-        return node == view.me
-    if node == view.me:
+        return node_id == view.me
+    if node_id == view.me:
         return member.state not in ("stopped", "left")
-    return member.state in ("alive", "suspect") and _is_caught_up(view, node)
+    return member.state in ("alive", "suspect") and _is_caught_up(view, node_id)
 
 
-def _has_left(view: AutopilotInput, node: NodeId) -> bool:
-    member = view.members.get(node)
+def _has_left(view: AutopilotInput, node_id: NodeId) -> bool:
+    member = view.members.get(node_id)
     return member is not None and member.state == "left"
 
 
-def _is_stopped(view: AutopilotInput, node: NodeId) -> bool:
-    member = view.members.get(node)
+def _is_stopped(view: AutopilotInput, node_id: NodeId) -> bool:
+    member = view.members.get(node_id)
     return member is not None and member.state == "stopped"
 
 
-def _is_stopping(view: AutopilotInput, node: NodeId) -> bool:
+def _is_stopping(view: AutopilotInput, node_id: NodeId) -> bool:
     """Return whether the node is shutting down, or has shut down."""
-    member = view.members.get(node)
+    member = view.members.get(node_id)
     return member is not None and (member.draining or member.state in ("stopped", "left"))
 
 
-def _is_decommissioned(view: AutopilotInput, node: NodeId) -> bool:
+def _is_decommissioned(view: AutopilotInput, node_id: NodeId) -> bool:
     """Return whether the node left, or was dead or stopped and silent for `dead_after`."""
-    if node == view.me or _has_left(view, node):
-        return _has_left(view, node)
-    member = view.members.get(node)
-    progress = view.progress.get(node)
+    if node_id == view.me or _has_left(view, node_id):
+        return _has_left(view, node_id)
+    member = view.members.get(node_id)
+    progress = view.progress.get(node_id)
     is_away = member is None or member.state in ("dead", "stopped")
     if not is_away or (progress and progress.recent_active):
         return False
@@ -419,18 +419,18 @@ def _is_decommissioned(view: AutopilotInput, node: NodeId) -> bool:
     return view.now - max(dead_since, silent_since) >= view.dead_after
 
 
-def _is_eligible(view: AutopilotInput, node: NodeId) -> bool:
+def _is_eligible(view: AutopilotInput, node_id: NodeId) -> bool:
     """Return whether the node may vote. A node that has not announced its data directory may."""
-    member = view.members.get(node)
+    member = view.members.get(node_id)
     return not view.durable_only or member is None or member.durable is not False
 
 
-def _penalties(view: AutopilotInput, node: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
+def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
     """Return the disadvantages of `node` as a voter together with `voting`.
 
     The lowest value is best.
     """
-    member = view.members.get(node)
+    member = view.members.get(node_id)
     others = [view.members[other] for other in voting if other in view.members]
     if member is None:
         return (0, 0, 0, 0)
@@ -486,7 +486,7 @@ def _count_eligible(view: AutopilotInput) -> int:
     """Return the number of nodes that may vote, including those that are away for a short time."""
     live = [n for n, m in view.members.items() if m.state in ("alive", "suspect")]
     known = dict.fromkeys((*live, *view.configuration.members(), view.me))
-    return sum(not _is_decommissioned(view, node) and _is_eligible(view, node) for node in known)
+    return sum(not _is_decommissioned(view, node_id) and _is_eligible(view, node_id) for node_id in known)
 
 
 def _target_size(view: AutopilotInput) -> int:

@@ -483,7 +483,9 @@ class Bootstrap:
         reachable = [self._seen[acceptor] for acceptor in self._acceptors if acceptor in self._seen]
         eligible = dict.fromkeys(self._eligible)
         order = [
-            node for node in (self._me, *answered, *reachable, *self._eligible) if node in eligible
+            node_id
+            for node_id in (self._me, *answered, *reachable, *self._eligible)
+            if node_id in eligible
         ]
         chosen = tuple(dict.fromkeys(order))[: voters_for(len(eligible), self._settings.voters)]
         suffix = xxh3(self._cluster_id + encode(round.ballot)).to_bytes(8, "big")

@@ -206,7 +206,7 @@ class CompositeMachine:
         events.extend((command.machine, event) for event in outcome.events)
         if outcome.revoked:
             infos = self._sessions.infos.items()
-            ended = tuple(id for id, info in infos if info.node in outcome.revoked)
+            ended = tuple(id for id, info in infos if info.node_id in outcome.revoked)
             self._system(ExpireSessions(ended), stamp, events)
         return outcome.result
 

@@ -20,9 +20,9 @@ from microos._base.types import NodeId
 from microos.raft.entry import Configuration, ConfigurationChange
 
 
-def is_voter(configuration: Configuration, node: NodeId) -> bool:
+def is_voter(configuration: Configuration, node_id: NodeId) -> bool:
     """Return whether `node` votes, in the new or in the outgoing set."""
-    return node in configuration.voters or node in configuration.outgoing
+    return node_id in configuration.voters or node_id in configuration.outgoing
 
 
 def voters(configuration: Configuration) -> tuple[NodeId, ...]:
@@ -77,7 +77,7 @@ def _changed(
     configuration: Configuration, change: ConfigurationChange, *, joint: bool
 ) -> Configuration:
     removed = {*change.remove}
-    demoted = {node for node in change.add_learners if node in configuration.voters}
+    demoted = {node_id for node_id in change.add_learners if node_id in configuration.voters}
     voting = {*configuration.voters, *change.add_voters} - removed - demoted
     learning = {*configuration.learners, *change.add_learners} - removed - {*change.add_voters}
     return Configuration(

@@ -201,10 +201,10 @@ class Raft:
                 self._applied(message.index)
             case PeerUnreachable():
                 if self.leadership is not None:
-                    self.leadership.replication.unreachable(message.node)
+                    self.leadership.replication.unreachable(message.node_id)
             case SnapshotSent():
                 if self.leadership is not None:
-                    self.leadership.replication.snapshot_sent(message.node, message.ok)
+                    self.leadership.replication.snapshot_sent(message.node_id, message.ok)
             case _:
                 if sender != self.id:
                     self._step(message, sender)
@@ -402,7 +402,7 @@ class Raft:
         assert (self.leader == self.id) == (self.role is ElectionRole.LEADER)
         if self.leadership is not None:
             self.leadership.check(self.configuration)
-        assert all(node != self.id for node, _ in self._out.messages)
+        assert all(node_id != self.id for node_id, _ in self._out.messages)
 
     def _note(self, note: notes.Note) -> None:
         self._out.notes.append(note)
@@ -442,25 +442,25 @@ class Raft:
             return
         self._dispatch(message, sender)
 
-    def _is_member(self, node: NodeId) -> bool:
+    def _is_member(self, node_id: NodeId) -> bool:
         """Return whether `node` is in the newest configuration, or learns of its removal."""
         if self.leadership is not None:
-            return node in self.leadership.replication.progress
-        return node in self.configuration.members()
+            return node_id in self.leadership.replication.progress
+        return node_id in self.configuration.members()
 
-    def _is_voter(self, node: NodeId) -> bool:
+    def _is_voter(self, node_id: NodeId) -> bool:
         """Return whether `node` votes, according to the newest configuration."""
-        return configurations.is_voter(self.configuration, node)
+        return configurations.is_voter(self.configuration, node_id)
 
-    def _may_lead(self, node: NodeId) -> bool:
+    def _may_lead(self, node_id: NodeId) -> bool:
         """Return whether `node` votes, or may be needed to commit its own removal.
 
         If no other member has the entry that removes it, no other member can be elected (§4.2.2).
         A commit index is accepted only from such a node. That includes new voters: the
         configuration by which one was elected comes before all that it commits.
         """
-        return self._is_voter(node) or any(
-            configurations.is_voter(configuration, node)
+        return self._is_voter(node_id) or any(
+            configurations.is_voter(configuration, node_id)
             for configuration in self.log.configurations(self.commit)
         )
 
@@ -690,7 +690,9 @@ class Raft:
                 pass
 
     def _other_voters(self) -> list[NodeId]:
-        return [node for node in configurations.voters(self.configuration) if node != self.id]
+        return [
+            node_id for node_id in configurations.voters(self.configuration) if node_id != self.id
+        ]
 
     def _commit_if_matching(self, commit: Index, term: Term, sender: NodeId) -> None:
         """Adopt the commit index of another voter if the entry there is the same.
@@ -873,11 +875,11 @@ class Raft:
             # again.
             if batch.term == self.term:
                 self.log.persisted(batch.last, batch.last_term)
-        for node, message in self._writes.released(token):
+        for node_id, message in self._writes.released(token):
             if message.term < self.term:
                 pass  # Its vote or acknowledgement may be outdated.
-            elif node != self.id:
-                self._out.send(node, message)
+            elif node_id != self.id:
+                self._out.send(node_id, message)
             else:
                 self._dispatch(message, self.id)
         if self.leadership is not None:

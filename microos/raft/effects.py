@@ -41,8 +41,8 @@ class RaftEffects(msgspec.Struct):
     """Contexts of reads that will get no answer. Repeat the read under a new context."""
     notes: list[Note] = []
 
-    def send(self, node: NodeId, message: Message) -> None:
-        self.messages.append((node, message))
+    def send(self, node_id: NodeId, message: Message) -> None:
+        self.messages.append((node_id, message))
 
 
 # Results of `Raft.propose` and `Raft.change`:

@@ -132,13 +132,13 @@ class EntriesApplied(msgspec.Struct, frozen=True, gc=False):
 class PeerUnreachable(msgspec.Struct, frozen=True, gc=False):
     """A message to this node could not be sent."""
 
-    node: NodeId
+    node_id: NodeId
 
 
 class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
     """The transfer of a snapshot to this node has ended."""
 
-    node: NodeId
+    node_id: NodeId
     ok: bool
 
 

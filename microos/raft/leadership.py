@@ -146,14 +146,14 @@ class Leadership:
         return [
             # Beyond its acknowledged index a follower may have entries that differ from the
             # leader's.
-            (node, HeartbeatRequest(self._term, min(progress.match, commit), round))
-            for node, progress in self.replication.progress.items()
-            if node != self._id
+            (node_id, HeartbeatRequest(self._term, min(progress.match, commit), round))
+            for node_id, progress in self.replication.progress.items()
+            if node_id != self._id
         ]
 
     def _next_heartbeat(self, now: float, *, latest: float = math.inf) -> None:
         """Schedule the next heartbeat. A leader without followers wakes its host less often."""
-        alone = all(node == self._id for node in self.replication.progress)
+        alone = all(node_id == self._id for node_id in self.replication.progress)
         wait = self._settings.election_timeout_max / 2 if alone else 0.0
         wait = max(wait, self._settings.heartbeat_interval)
         self.heartbeat_deadline = min(latest, now + wait)

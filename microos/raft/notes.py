@@ -72,14 +72,14 @@ class LogTruncated(msgspec.Struct, frozen=True):
 class FollowerProbeStarted(msgspec.Struct, frozen=True):
     """The leader must find out where a follower's log matches its own."""
 
-    node: NodeId
+    node_id: NodeId
     next: Index
 
 
 class SnapshotStarted(msgspec.Struct, frozen=True):
     """A follower needs a snapshot."""
 
-    node: NodeId
+    node_id: NodeId
     index: Index
 
 

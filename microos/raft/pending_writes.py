@@ -59,12 +59,12 @@ class PendingWrites:
         self._new_promises: list[tuple[NodeId, Message]] = []
         self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
 
-    def promise(self, node: NodeId, message: Message) -> None:
+    def promise(self, node_id: NodeId, message: Message) -> None:
         """Send `message` once all state up to now is durable.
 
         A message to this member is received then.
         """
-        self._new_promises.append((node, message))
+        self._new_promises.append((node_id, message))
 
     @property
     def has_promises(self) -> bool:
@@ -112,12 +112,12 @@ class PendingWrites:
             return []
         promises, self._new_promises = self._new_promises, []
         if not self.batches:
-            assert all(node != id for node, _ in promises), (
+            assert all(node_id != id for node_id, _ in promises), (
                 "a member's own vote always needs a batch"
             )
             return promises
         newest = self.batches[-1].number
-        self._held_messages.extend((newest, node, message) for node, message in promises)
+        self._held_messages.extend((newest, node_id, message) for node_id, message in promises)
         return []
 
     def persisted(self, token: PersistToken, now: float) -> list[InflightBatch]:
@@ -133,8 +133,8 @@ class PendingWrites:
         """Remove and return the messages that were waiting for `token`."""
         released: list[tuple[NodeId, Message]] = []
         while self._held_messages and self._held_messages[0][0] <= token.number:
-            _, node, message = self._held_messages.popleft()
-            released.append((node, message))
+            _, node_id, message = self._held_messages.popleft()
+            released.append((node_id, message))
         return released
 
     # Slow and stalled disks.

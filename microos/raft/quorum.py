@@ -93,5 +93,7 @@ def failure_tolerance(configuration: Configuration, live: Container[NodeId]) -> 
     """
     halves = (configuration.voters, configuration.outgoing)
     return min(
-        sum(node in live for node in voters) - majority(len(voters)) for voters in halves if voters
+        sum(node_id in live for node_id in voters) - majority(len(voters))
+        for voters in halves
+        if voters
     )

@@ -89,13 +89,13 @@ class ReadIndexQueue:
         self._waiting.clear()
         return self.round
 
-    def echo(self, node: NodeId, number: int) -> None:
+    def echo(self, node_id: NodeId, number: int) -> None:
         """Record that `node` has answered round `number`.
 
         Numbers that were never sent are ignored.
         """
-        if self._echoed.get(node, 0) < number <= self.round:
-            self._echoed[node] = number
+        if self._echoed.get(node_id, 0) < number <= self.round:
+            self._echoed[node_id] = number
 
     def confirmed(
         self, configuration: Configuration

@@ -71,14 +71,14 @@ class LogReplication:
             active: Whether new members count as active until the next quorum check.
         """
         is_first = not self.progress
-        for node in configuration.members():
-            if node not in self.progress:
-                self.progress[node] = FollowerProgress(
+        for node_id in configuration.members():
+            if node_id not in self.progress:
+                self.progress[node_id] = FollowerProgress(
                     Index(self._log.last_index + 1 if is_first else max(self._log.last_index, 1)),
                     window=Inflights(self._settings.inflight_max, INFLIGHT_BYTES_MAX),
                     active=active,
                 )
-                self.schedule(node, empty=True)
+                self.schedule(node_id, empty=True)
 
     def forget_removed(self, configuration: Configuration) -> None:
         """Drop the followers that were already removed at the last call.
@@ -87,27 +87,29 @@ class LogReplication:
             configuration: The committed configuration.
         """
         members = configuration.members()
-        removed = [node for node in self.progress if node not in members and node != self._id]
-        for node in removed:
-            if node in self._removed:
-                del self.progress[node]
-                self._scheduled.pop(node, None)
+        removed = [
+            node_id for node_id in self.progress if node_id not in members and node_id != self._id
+        ]
+        for node_id in removed:
+            if node_id in self._removed:
+                del self.progress[node_id]
+                self._scheduled.pop(node_id, None)
         self._removed = tuple(removed)
 
     # Sending.
 
-    def schedule(self, node: NodeId, *, empty: bool) -> None:
+    def schedule(self, node_id: NodeId, *, empty: bool) -> None:
         """Send `node` its missing entries this turn.
 
         With `empty`, send an append even if there are none.
         """
-        if node != self._id:
-            self._scheduled[node] = self._scheduled.get(node, False) or empty
+        if node_id != self._id:
+            self._scheduled[node_id] = self._scheduled.get(node_id, False) or empty
 
     def schedule_all(self) -> None:
         """Send all followers their missing entries and the commit index this turn."""
-        for node in self.progress:
-            self.schedule(node, empty=True)
+        for node_id in self.progress:
+            self.schedule(node_id, empty=True)
 
     @property
     def has_scheduled(self) -> bool:
@@ -117,24 +119,24 @@ class LogReplication:
     def appends(self, commit: Index) -> list[tuple[NodeId, AppendRequest | InstallSnapshot]]:
         """Return this turn's messages to followers, and count them as sent."""
         out: list[tuple[NodeId, AppendRequest | InstallSnapshot]] = []
-        for node, empty in self._scheduled.items():
-            message = self._next_message(node, commit, empty=empty)
+        for node_id, empty in self._scheduled.items():
+            message = self._next_message(node_id, commit, empty=empty)
             while message is not None:
-                out.append((node, message))
-                message = self._next_message(node, commit, empty=False)
+                out.append((node_id, message))
+                message = self._next_message(node_id, commit, empty=False)
         self._scheduled.clear()
         return out
 
     def _next_message(
-        self, node: NodeId, commit: Index, *, empty: bool
+        self, node_id: NodeId, commit: Index, *, empty: bool
     ) -> AppendRequest | InstallSnapshot | None:
-        progress = self.progress[node]
+        progress = self.progress[node_id]
         if progress.is_paused or (not empty and progress.next > self._log.last_index):
             return None
         previous = Index(progress.next - 1)
         previous_term = self._log.term(previous)
         if previous_term is None:
-            return self._snapshot_message(node, progress)
+            return self._snapshot_message(node_id, progress)
 
         entries: tuple[RaftEntry, ...] = ()
         if progress.next <= self._log.last_index and not progress.window.full:
@@ -154,25 +156,25 @@ class LogReplication:
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
 
-    def _snapshot_message(self, node: NodeId, progress: FollowerProgress) -> InstallSnapshot | None:
+    def _snapshot_message(self, node_id: NodeId, progress: FollowerProgress) -> InstallSnapshot | None:
         mark = self._log.mark
         # An unresponsive follower would not receive the data.
         if mark is None or not progress.active:
             return None
         progress.become_snapshot(mark.index)
-        self._note(SnapshotStarted(node, mark.index))
+        self._note(SnapshotStarted(node_id, mark.index))
         return InstallSnapshot(self._term, mark)
 
     # Answers.
 
-    def append_answered(self, node: NodeId, answer: AppendResponse, commit: Index) -> bool:
+    def append_answered(self, node_id: NodeId, answer: AppendResponse, commit: Index) -> bool:
         """Process a follower's answer. Return whether the commit index may increase."""
-        progress = self.progress.get(node)
+        progress = self.progress.get(node_id)
         if progress is None:
             return False
         progress.active = True
         if answer.reject:
-            self._rejected(node, progress, answer)
+            self._rejected(node_id, progress, answer)
             return False
         # A follower cannot have entries that the leader lacks.
         if answer.index > self._log.last_index:
@@ -190,46 +192,46 @@ class LogReplication:
             progress.become_replicate()
         empty = progress.can_move_commit(commit)
         if empty or progress.next <= self._log.last_index:
-            self.schedule(node, empty=empty)
+            self.schedule(node_id, empty=empty)
         return True
 
-    def _rejected(self, node: NodeId, progress: FollowerProgress, answer: AppendResponse) -> None:
+    def _rejected(self, node_id: NodeId, progress: FollowerProgress, answer: AppendResponse) -> None:
         hint = answer.hint_index
         if answer.hint_term:
             hint, _ = self._log.newest_not_above(hint, answer.hint_term)
         replicated = progress.state is ProgressState.REPLICATE
         if progress.reject(answer.index, hint):
             if replicated:
-                self._note(FollowerProbeStarted(node, progress.next))
-            self.schedule(node, empty=True)
+                self._note(FollowerProbeStarted(node_id, progress.next))
+            self.schedule(node_id, empty=True)
 
-    def heartbeat_answered(self, node: NodeId) -> None:
+    def heartbeat_answered(self, node_id: NodeId) -> None:
         """Process the answer to a heartbeat."""
-        progress = self.progress.get(node)
+        progress = self.progress.get(node_id)
         if progress is None:
             return
         progress.active = True
         progress.paused = False
         if progress.match < self._log.last_index or progress.state is ProgressState.PROBE:
-            self.schedule(node, empty=True)
+            self.schedule(node_id, empty=True)
 
-    def unreachable(self, node: NodeId) -> None:
+    def unreachable(self, node_id: NodeId) -> None:
         """Return to probing `node`, because the messages in progress are probably lost."""
-        progress = self.progress.get(node)
+        progress = self.progress.get(node_id)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
-            self._note(FollowerProbeStarted(node, progress.next))
+            self._note(FollowerProbeStarted(node_id, progress.next))
 
-    def snapshot_sent(self, node: NodeId, ok: bool) -> None:
+    def snapshot_sent(self, node_id: NodeId, ok: bool) -> None:
         """Record the end of a snapshot transfer. The next append waits for an answer."""
-        progress = self.progress.get(node)
+        progress = self.progress.get(node_id)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
         if not ok:
             progress.snapshot = Index(0)
         progress.become_probe()
         progress.paused = True
-        self._note(FollowerProbeStarted(node, progress.next))
+        self._note(FollowerProbeStarted(node_id, progress.next))
 
     # Decisions over all followers.
 
@@ -241,38 +243,39 @@ class LogReplication:
 
     def committed(self, configuration: Configuration) -> Index | None:
         """Return the largest index that a majority has, or None if its term is an earlier one."""
-        match = {node: progress.match for node, progress in self.progress.items()}
+        match = {node_id: progress.match for node_id, progress in self.progress.items()}
         index = Index(joint_quorum_index(configuration, match))
         return index if self._log.term(index) == self._term else None
 
     def quorum_answered(self, configuration: Configuration) -> bool:
         """Return whether a majority has answered since the last call, and start a new interval."""
         votes = {
-            node: node == self._id or self.progress[node].active for node in voters(configuration)
+            node_id: node_id == self._id or self.progress[node_id].active
+            for node_id in voters(configuration)
         }
         for progress in self.progress.values():
             progress.active = False
         return joint_vote_result(configuration, votes) is VoteResult.WON
 
-    def has_everything(self, node: NodeId) -> bool:
-        progress = self.progress.get(node)
+    def has_everything(self, node_id: NodeId) -> bool:
+        progress = self.progress.get(node_id)
         return progress is not None and progress.match == self._log.last_index
 
     def best_successor(self, configuration: Configuration) -> NodeId | None:
         """Return the active voter with the longest log, the first by id among equals, or None."""
         successors = [
-            (-self.progress[node].match, node)
-            for node in voters(configuration)
-            if node != self._id and self.progress[node].active
+            (-self.progress[node_id].match, node_id)
+            for node_id in voters(configuration)
+            if node_id != self._id and self.progress[node_id].active
         ]
         return min(successors)[1] if successors else None
 
     def check(self, configuration: Configuration) -> None:
         assert {*configuration.members()} <= {*self.progress}
-        for node, progress in self.progress.items():
+        for node_id, progress in self.progress.items():
             progress.check()
             assert progress.match <= self._log.last_index
-            if node == self._id:
+            if node_id == self._id:
                 assert progress.match <= self._log.stable
 
 

@@ -46,7 +46,7 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     ttl: float
     """Lifetime without a keep-alive [s]."""
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     ended: Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)] = ()
     """Sessions of earlier processes of `node` that have certainly ended. They end at once."""
@@ -136,7 +136,7 @@ class SessionInfo(msgspec.Struct, frozen=True, array_like=True):
 
     ttl: float
     """[s]"""
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     checkpoint: float | None = None
     """Remaining ttl at the last checkpoint [s]; None for the full ttl."""
@@ -248,7 +248,7 @@ class SessionTable:
         self, command: OpenSession, stamp: CommandStamp
     ) -> tuple[SystemResult, tuple[object, ...]]:
         """Open a session, and end those of the node's earlier processes."""
-        if not (0.0 < command.ttl <= limits.SESSION_TTL_MAX and command.node and command.boot):
+        if not (0.0 < command.ttl <= limits.SESSION_TTL_MAX and command.node_id and command.boot):
             return CommandRejected(
                 "RejectedError",
                 "bad_request",
@@ -258,7 +258,7 @@ class SessionTable:
         ended = [
             self._end(session)
             for session in command.ended
-            if session in self._infos and self._infos[session].node == command.node
+            if session in self._infos and self._infos[session].node_id == command.node_id
         ]
         if len(self._sessions) >= limits.SESSIONS_MAX:
             return CommandRejected(
@@ -267,7 +267,7 @@ class SessionTable:
                 f"expected at most {limits.SESSIONS_MAX} sessions; try again once some have ended",
             ), tuple(ended)
         session = SessionId(pack_position(stamp.epoch, stamp.index))
-        info = SessionInfo(command.ttl, command.node, command.boot)
+        info = SessionInfo(command.ttl, command.node_id, command.boot)
         self._infos[session] = info
         self._sessions[session] = _SessionState()
         return OpenSessionResult(session), (*ended, SessionOpened(session, info))

@@ -78,9 +78,9 @@ def version_bytes(stamp: int, writer: int) -> bytes:
     return stamp.to_bytes(8, "big") + writer.to_bytes(8, "big")
 
 
-def writer_of(node: NodeId) -> int:
+def writer_of(node_id: NodeId) -> int:
     """Return the part of a node id that versions contain."""
-    return int(node[-16:], 16)
+    return int(node_id[-16:], 16)
 
 
 def version_of(entry: bytes | None) -> bytes:

@@ -141,7 +141,7 @@ class RingState(msgspec.Struct, frozen=True):
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(slots), and a table."""
-        nodes = [member.node for member in self.members]
+        nodes = [member.node_id for member in self.members]
         assert nodes == sorted({*nodes})
         assert len(self.current) == len(self.next) == len(self.positions) == SLOTS
         assert bool(self.number) == bool(self.members)
@@ -158,7 +158,7 @@ class RingState(msgspec.Struct, frozen=True):
             self.gone.get(member.owner, DecommissionReason.OPERATOR) is DecommissionReason.OPERATOR
             for member in self.members
         )
-        assert list(self.newest) == sorted({*nodes, *(owner.node for owner in owners)})
+        assert list(self.newest) == sorted({*nodes, *(owner.node_id for owner in owners)})
 
 
 # Commands: MessagePack arrays that begin with their tag.
@@ -296,7 +296,7 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
             "count",
             f"a ring has 1..{limits.RING_MEMBERS_MAX} members, not {len(members)}",
         )
-    nodes = [member.node for member in members]
+    nodes = [member.node_id for member in members]
     if nodes != sorted({*nodes}):
         return _bad_request("members sorted by node, each once")
     proposed = {member.owner for member in members}
@@ -312,16 +312,16 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
     if any(owner in proposed for owner in state.gone):
         return _stale("a proposed member is known to be gone")
     for member in members:
-        incarnation, boot = state.newest.get(member.node, (member.incarnation, member.boot))
+        incarnation, boot = state.newest.get(member.node_id, (member.incarnation, member.boot))
         if member.boot != boot and member.incarnation < incarnation:
-            return _stale(f"a newer boot of {member.node} is known")
+            return _stale(f"a newer boot of {member.node_id} is known")
     return None
 
 
 def is_valid_member(member: RingMember) -> bool:
     """Return whether every field of a member is within its range."""
     return (
-        0 < len(member.node.encode()) <= limits.NAME_LENGTH
+        0 < len(member.node_id.encode()) <= limits.NAME_LENGTH
         and 0 < member.boot < 1 << 64
         and 1 <= member.weight <= limits.RING_WEIGHT_MAX
         and len(member.zone.encode()) <= limits.LABEL_LENGTH
@@ -369,8 +369,8 @@ def _decommissioned_by(
     state: RingState, command: ProposeRingEpoch
 ) -> dict[ReplicaOwner, DecommissionReason]:
     """Return the owners that a proposal proves dead."""
-    boots = {member.node: member.boot for member in command.members}
-    replaced = [o for o in state.owners() if boots.get(o.node, o.boot) != o.boot]
+    boots = {member.node_id: member.boot for member in command.members}
+    replaced = [o for o in state.owners() if boots.get(o.node_id, o.boot) != o.boot]
     return {
         **dict.fromkeys(command.gone, DecommissionReason.LEFT),
         **dict.fromkeys(replaced, DecommissionReason.BOOT),
@@ -447,8 +447,8 @@ def _with_replica_sets(
     """Return the state with new chains, without records of former owners and nodes."""
     owners = _owners(current, next)
     newest = dict(state.newest)
-    newest.update({m.node: (m.incarnation, m.boot) for m in state.members})
-    nodes = sorted({*(m.node for m in state.members), *(owner.node for owner in owners)})
+    newest.update({m.node_id: (m.incarnation, m.boot) for m in state.members})
+    nodes = sorted({*(m.node_id for m in state.members), *(owner.node_id for owner in owners)})
     return msgspec.structs.replace(
         state,
         revision=revision,
@@ -459,7 +459,7 @@ def _with_replica_sets(
             for slot, position in enumerate(state.positions)
         ),
         gone={owner: gone[owner] for owner in owners if owner in gone},
-        newest={node: newest[node] for node in nodes},
+        newest={node_id: newest[node_id] for node_id in nodes},
     )
 
 
@@ -532,7 +532,7 @@ def encode_state(state: RingState) -> bytes:
             packed(state.next),
             _POSITIONS.pack(*state.positions),
             tuple(state.gone.items()),
-            tuple((node, *known) for node, known in state.newest.items()),
+            tuple((node_id, *known) for node_id, known in state.newest.items()),
             state.paused,
         )
     )
@@ -554,7 +554,7 @@ def decode_state(data: bytes) -> RingState:
             _unpack_replica_sets(found.next, found.owners),
             _POSITIONS.unpack(found.positions),
             dict(found.gone),
-            {node: (incarnation, boot) for node, incarnation, boot in found.newest},
+            {node_id: (incarnation, boot) for node_id, incarnation, boot in found.newest},
             found.paused,
         )
     except (IndexError, LayoutError) as error:

@@ -127,7 +127,7 @@ class SlotRouteCache:
             return None
         row, me = chain[0], context.me
         others = tuple([owner for owner in row if owner != me and context.is_up(owner)])
-        near = tuple([owner for owner in others if context.is_near(owner.node)])
+        near = tuple([owner for owner in others if context.is_near(owner.node_id)])
         return SlotRoute(me in row, others, near, quorum_size(len(row)) - (me in row))
 
     def invalidate(self) -> None:

@@ -65,10 +65,10 @@ class RingOperationContext(Protocol):
     def has_restarted(self, owner: ReplicaOwner) -> bool:
         """Return whether a newer process runs the owner's node. The next ring will have that."""
 
-    def name_of(self, node: NodeId) -> str:
+    def name_of(self, node_id: NodeId) -> str:
         """Return the readable name of a member, or its id if the name is unknown."""
 
-    def is_near(self, node: NodeId) -> bool:
+    def is_near(self, node_id: NodeId) -> bool:
         """Return whether a node is in the region of this one."""
 
     def stamp(self) -> int:
@@ -281,7 +281,7 @@ class RingOperation(msgspec.Struct, eq=False):
             advice = "try again soon, because copies of the key are being replaced"
         kinds = {"dead": dead, "without an answer": silent, "gone": gone}
         missing = "; ".join(
-            f"{kind}: {', '.join(context.name_of(owner.node) for owner in found)}"
+            f"{kind}: {', '.join(context.name_of(owner.node_id) for owner in found)}"
             for kind, found in kinds.items()
             if found
         )

@@ -77,19 +77,19 @@ class PlacementCache:
         """
         kept = {}
         for member in members:
-            key = (member.node, member.weight)
+            key = (member.node_id, member.weight)
             kept[key] = self._kept.get(key) or scores(*key)
         self._kept = kept
         return list(kept.values())
 
 
-def scores(node: NodeId, weight: int) -> tuple[int, ...]:
+def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
     """Return a member's score in each slot, shape (1024,).
 
     The maximum of `weight` uniform draws is exactly weighted rendezvous hashing, without
     logarithms.
     """
-    seeds = [xxh3(node.encode(), SEED + draw) for draw in range(weight)]
+    seeds = [xxh3(node_id.encode(), SEED + draw) for draw in range(weight)]
     return tuple(max([xxh3(name, seed) for seed in seeds]) for name in _NAMES)
 
 
@@ -109,12 +109,12 @@ def placement_table(
     Cost:
         O(slots × members × log members). With cached scores: 4 ms for 10 members, 12 for 50.
     """
-    ordered = sorted(members, key=lambda member: member.node)
+    ordered = sorted(members, key=lambda member: member.node_id)
     replicas = min(replicas, len(ordered))
     if not replicas:
         return ((),) * SLOTS
     kept = kept or PlacementCache()
-    arguments = replicas, [(m.node, m.weight, m.zone, m.region) for m in ordered]
+    arguments = replicas, [(m.node_id, m.weight, m.zone, m.region) for m in ordered]
     if kept.last[0] == arguments:
         return kept.last[1]
     score = kept.of(ordered)
@@ -193,7 +193,7 @@ def replica_quotas(
 
 
 def _path(member: RingMember) -> TopologyPath:
-    return member.region or member.zone, member.zone, member.node
+    return member.region or member.zone, member.zone, member.node_id
 
 
 def split_by_weight(
@@ -221,9 +221,9 @@ def digest(members: Iterable[RingMember], replicas: int) -> int:
         SLOTS.to_bytes(2, "little"),
         bytes((replicas, CAP_PERCENT - 100)),
     ]
-    for member in sorted(members, key=lambda member: member.node):
+    for member in sorted(members, key=lambda member: member.node_id):
         zone = member.zone.encode()
-        parts += (member.node.encode(), bytes((member.weight, len(zone))), zone)
+        parts += (member.node_id.encode(), bytes((member.weight, len(zone))), zone)
         parts.append(member.region.encode())
     return xxh3(b"".join(parts))
 

@@ -79,7 +79,7 @@ REMOVALS = "removals"
 class RingMemberView(msgspec.Struct, frozen=True):
     """One node according to gossip."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     """0: unknown."""
     incarnation: Incarnation
@@ -179,7 +179,7 @@ class RingPlanner:
             case RingState():
                 self._on_state(message, now)
             case RingMemberTable():
-                self._views = {view.node: view for view in message.members}
+                self._views = {view.node_id: view for view in message.members}
                 self._score = message.score
             case InSyncReport():
                 self._on_report(message)
@@ -220,8 +220,8 @@ class RingPlanner:
     def _on_state(self, state: RingState, now: float) -> None:
         if state.number != self._state.number:
             self._epoch_at = now
-            present = {member.node for member in state.members}
-            self._removed.extend(now for node in self._removing if node not in present)
+            present = {member.node_id for member in state.members}
+            self._removed.extend(now for node_id in self._removing if node_id not in present)
             self._removing = ()
             self._plan = None
         if state.paused != self._state.paused:
@@ -247,9 +247,9 @@ class RingPlanner:
 
     def _update_missing(self, now: float) -> None:
         self._missing = {
-            member.node: self._missing.get(member.node, now)
+            member.node_id: self._missing.get(member.node_id, now)
             for member in self._state.members
-            if member.node not in self._views
+            if member.node_id not in self._views
         }
 
     def _wake_by(self, time: float) -> None:
@@ -302,13 +302,13 @@ class RingPlanner:
         """Return the dead members, and since when they are dead."""
         found: dict[NodeId, float] = {}
         for member in self._state.members:
-            view = self._views.get(member.node)
+            view = self._views.get(member.node_id)
             if member.owner in self._state.gone:
                 continue
             if view is None:
-                found[member.node] = self._missing[member.node]
+                found[member.node_id] = self._missing[member.node_id]
             elif view.state == "dead" and not self._is_outdated(view):
-                found[member.node] = view.since
+                found[member.node_id] = view.since
         return found
 
     def _due(self, dead: dict[NodeId, float], now: float) -> list[NodeId]:
@@ -319,7 +319,7 @@ class RingPlanner:
         for since in dead.values():
             if since + wait > now:
                 self._wake_by(since + wait)
-        return [node for node, since in dead.items() if since + wait <= now]
+        return [node_id for node_id, since in dead.items() if since + wait <= now]
 
     def _limit(self, now: float) -> int:
         """Return how many members may be removed as dead within the window."""
@@ -338,25 +338,25 @@ class RingPlanner:
 
     def _members(self, due: list[NodeId], now: float) -> tuple[RingMember, ...]:
         """Return the members for the next epoch, sorted by node, without those in `due`."""
-        members = {member.node: member for member in self._state.members}
-        for node in due:
-            del members[node]
+        members = {member.node_id: member for member in self._state.members}
+        for node_id in due:
+            del members[node_id]
         for member in self._state.members:
-            view = self._views.get(member.node)
+            view = self._views.get(member.node_id)
             left = view is not None and view.state == "left" and not self._is_outdated(view)
             if left or member.owner in self._state.gone:
-                members.pop(member.node, None)
+                members.pop(member.node_id, None)
         on_probation: list[RingMember] = []
         for view in self._views.values():
             if view.state != "alive" or self._is_outdated(view):
                 continue
-            before = members.pop(view.node, None)
+            before = members.pop(view.node_id, None)
             is_new = before is None or before.boot != view.boot
             incarnation = view.incarnation
             if before is not None and before.boot == view.boot:
                 incarnation = before.incarnation
             region = region_of(view.zone) if "/" in view.zone else ""
-            member = RingMember(view.node, view.boot, view.weight, view.zone, incarnation, region)
+            member = RingMember(view.node_id, view.boot, view.weight, view.zone, incarnation, region)
             if (
                 view.participate
                 and is_valid_member(member)
@@ -366,10 +366,10 @@ class RingPlanner:
                 if is_new and self._is_on_probation(view, now):
                     on_probation.append(member)
                 else:
-                    members[view.node] = member
+                    members[view.node_id] = member
         if on_probation and len(members) == REPLICAS - 1:
-            members[on_probation[0].node] = on_probation[0]
-        return tuple(members[node] for node in sorted(members))
+            members[on_probation[0].node_id] = on_probation[0]
+        return tuple(members[node_id] for node_id in sorted(members))
 
     def _departed(self, members: tuple[RingMember, ...]) -> tuple[ReplicaOwner, ...]:
         """Return owners that are newly gone and that `members` do not replace.
@@ -377,19 +377,19 @@ class RingPlanner:
         They have left, or their node has restarted and does not take part.
         """
         found = []
-        boots = {member.node: member.boot for member in members}
+        boots = {member.node_id: member.boot for member in members}
         for owner in self._owners:
-            view = self._views.get(owner.node)
+            view = self._views.get(owner.node_id)
             if view is None or self._is_outdated(view) or owner in self._state.gone:
                 continue
-            restarted = view.boot not in (0, owner.boot) and owner.node not in boots
+            restarted = view.boot not in (0, owner.boot) and owner.node_id not in boots
             if view.state == "left" or restarted:
                 found.append(owner)
         return tuple(found)
 
     def _is_outdated(self, view: RingMemberView) -> bool:
         """Return whether the ring knows a newer boot of this node than this node's gossip does."""
-        incarnation, boot = self._state.newest.get(view.node, (view.incarnation, view.boot))
+        incarnation, boot = self._state.newest.get(view.node_id, (view.incarnation, view.boot))
         return view.boot != boot and view.incarnation < incarnation
 
     # Slots.
@@ -416,7 +416,7 @@ class RingPlanner:
                 revision, bits = synced.get(owner, (Revision(-1), 0))
                 if living[owner] and revision >= position and bits >> slot & 1:
                     have += 1
-                elif living[owner] and not self._views[owner.node].is_full:
+                elif living[owner] and not self._views[owner.node_id].is_full:
                     is_awaited = True
             if is_awaited or have < quorum_size(len(row)):
                 continue
@@ -430,7 +430,7 @@ class RingPlanner:
 
     def _is_living(self, owner: ReplicaOwner) -> bool:
         """Return whether this owner may still answer, so that the slot must wait for it."""
-        view = self._views.get(owner.node)
+        view = self._views.get(owner.node_id)
         if owner in self._state.gone or view is None:
             return False
         if view.boot != owner.boot and not self._is_outdated(view):
@@ -444,5 +444,5 @@ class RingPlanner:
         assert all(self._is_useful(report) for report in self._reports.values())
         assert list(self._owners) == list(self._state.owners())
         assert list(self._removed) == sorted(self._removed)
-        assert all(node not in self._views for node in self._missing)
+        assert all(node_id not in self._views for node_id in self._missing)
         assert self._plan is None or self._plan_since <= self._plan_changed

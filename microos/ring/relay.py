@@ -68,8 +68,10 @@ class CoordinatorLinks:
 
     def retain(self, nodes: Container[NodeId]) -> None:
         """Forget all other nodes."""
-        self.heard_at = {node: at for node, at in self.heard_at.items() if node in nodes}
-        self.forwarder = {node: via for node, via in self.forwarder.items() if node in nodes}
+        self.heard_at = {node_id: at for node_id, at in self.heard_at.items() if node_id in nodes}
+        self.forwarder = {
+            node_id: via for node_id, via in self.forwarder.items() if node_id in nodes
+        }
 
 
 class RelayOperation(RingOperation, eq=False, kw_only=True):
@@ -110,7 +112,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self._tried.clear()
             # The direct route is always tried, so that its recovery is noticed.
             self._ask(coordinator)
-            if coordinator.node in self.links.forwarder:
+            if coordinator.node_id in self.links.forwarder:
                 self._forward(coordinator)
             self._wake_by(now + self._patience)
 
@@ -123,7 +125,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         context = self.context
         if len(self._tried) >= FORWARDERS or not context.is_up(coordinator):
             return
-        known = self.links.forwarder.get(coordinator.node, coordinator)
+        known = self.links.forwarder.get(coordinator.node_id, coordinator)
         for owner in (known, *context.ring.current(self.slot), *context.ring.holdings):
             if owner not in (coordinator, context.me, *self._tried) and context.is_up(owner):
                 self._tried[owner] = None
@@ -143,11 +145,11 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self.condition.to_bytes(len(NO_VERSION), "big"),
             _budget_ms(self),
             self.is_update,
-            (me.node, me.boot, self.number),
+            (me.node_id, me.boot, self.number),
         )
         if owner == coordinator:
             return request
-        return ForwardToCoordinator(owner.boot, self.revision, stamp, coordinator.node, request)
+        return ForwardToCoordinator(owner.boot, self.revision, stamp, coordinator.node_id, request)
 
     def _answered(self, owner: ReplicaOwner, answer: CoordinateResponse, now: float) -> None:
         assert self._coordinator is not None
@@ -155,10 +157,10 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self._owner_failed(owner, now)
             return
         if owner == self._coordinator:
-            self.links.heard_at[owner.node] = now
-            self.links.forwarder.pop(owner.node, None)
+            self.links.heard_at[owner.node_id] = now
+            self.links.forwarder.pop(owner.node_id, None)
         else:
-            self.links.forwarder[self._coordinator.node] = owner
+            self.links.forwarder[self._coordinator.node_id] = owner
         version = version_to_int(answer.version)
         if answer.error:
             error = error_from_name(answer.error, answer.message, answer.reason)
@@ -194,7 +196,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self._begin(now)
             return
         # A coordinator that responds to other requests is merely busy with this key.
-        if now >= self.links.heard_at.get(coordinator.node, -inf) + self._patience:
+        if now >= self.links.heard_at.get(coordinator.node_id, -inf) + self._patience:
             self._forward(coordinator)
         self._wake_by(now + self._patience)
 
@@ -284,8 +286,8 @@ class CoordinatorDeduplicator:
         if writes:
             self._outcomes[id] = result
         if len(self._outcomes) > limits.KV_OUTCOMES_MAX:
-            (node, boot, evicted), _ = self._outcomes.popitem(last=False)
-            self._watermarks[node, boot] = max(evicted, self._watermarks.pop((node, boot), 0))
+            (node_id, boot, evicted), _ = self._outcomes.popitem(last=False)
+            self._watermarks[node_id, boot] = max(evicted, self._watermarks.pop((node_id, boot), 0))
             if len(self._watermarks) > limits.KV_OUTCOMES_MAX:
                 self._watermarks.popitem(last=False)
         return self._waiting.pop(id)

@@ -33,17 +33,17 @@ SLOT_SET_BYTES = SLOTS // 8
 class ReplicaOwner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
     """One process that keeps copies: a node and its boot."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
 
     def __str__(self) -> str:
-        return self.node
+        return self.node_id
 
 
 class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One node that takes part in a ring epoch."""
 
-    node: NodeId
+    node_id: NodeId
     boot: BootId
     weight: int = 1
     """Its share of the copies, relative to other members. 1..`limits.RING_WEIGHT_MAX`."""
@@ -57,7 +57,7 @@ class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def owner(self) -> ReplicaOwner:
-        return ReplicaOwner(self.node, self.boot)
+        return ReplicaOwner(self.node_id, self.boot)
 
 
 ReplicaSet = tuple[ReplicaOwner, ...]

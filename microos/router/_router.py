@@ -242,7 +242,7 @@ class Router(Handle):
             zones = [advert_of(member).zone for member in alive]
             in_region = sum(is_in_region(zone, self._zone) for zone in zones)
             self._callers_in_zone = max(1, zones.count(self._zone)) / max(1, in_region)
-        others = [member for member in alive if member.node != self._kernel.node]
+        others = [member for member in alive if member.node_id != self._kernel.node]
         self._reports.read(others)
         for view in self._services.values():
             self._update(view)

@@ -141,7 +141,7 @@ class Routes(Handle):
     def _is_canary_judge(self) -> bool:
         """Return whether this node compares the versions."""
         members = self._kernel.members.all()
-        alive = [m.node for m in members if m.state is MemberState.ALIVE and not m.is_client]
+        alive = [m.node_id for m in members if m.state is MemberState.ALIVE and not m.is_client]
         return min(alive, default="") == self._kernel.node
 
     async def _serve_outcomes(self, call: IncomingCall) -> bytes:

@@ -322,8 +322,8 @@ class Traces(Handle):
     def _owners_of(self, trace: str) -> list[NodeId]:
         """Return the live owners of a trace. The first one stores it."""
         row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
-        alive = {m.node for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
-        return [owner.node for owner in row if owner.node in alive]
+        alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
+        return [owner.node_id for owner in row if owner.node_id in alive]
 
     def _requests(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
         """Remove the traces to keep, and return them with the nodes that should store them."""
@@ -337,9 +337,9 @@ class Traces(Handle):
     def _hand_over(self) -> None:
         """Ask the owners of the traces to keep to store them."""
         deadline = self._clock.now() + TIMEOUT
-        for node, traces in self._requests():
+        for node_id, traces in self._requests():
             done = partial(self._was_handed_over, traces)
-            self._kernel.calls.post(node, KEEP, encode(traces), deadline, done)
+            self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
 
     def _was_handed_over(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
         if isinstance(outcome, MicroosError):  # Ask the next owner.
@@ -348,10 +348,10 @@ class Traces(Handle):
     async def _leave(self) -> None:
         """Hand over the last traces."""
         with self._kernel.quorum_probe.until_cluster_gone():
-            for node, traces in self._requests():
+            for node_id, traces in self._requests():
                 with suppress(MicroosError):
                     deadline = self._clock.now() + TIMEOUT
-                    await self._kernel.calls.attempt(node, KEEP, encode(traces), deadline)
+                    await self._kernel.calls.attempt(node_id, KEEP, encode(traces), deadline)
 
     def _keep(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         at = self._clock.now() + SETTLE
@@ -405,8 +405,8 @@ class Traces(Handle):
     def _announce(self, trace: TraceSummary) -> None:
         """Let all owners of a stored trace find it."""
         deadline = self._clock.now() + TIMEOUT
-        for node in self._owners_of(trace.id):
-            self._kernel.calls.post(node, LIST, encode(trace), deadline, do_nothing)
+        for node_id in self._owners_of(trace.id):
+            self._kernel.calls.post(node_id, LIST, encode(trace), deadline, do_nothing)
 
     def _list(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         trace = _decode_summary(body)

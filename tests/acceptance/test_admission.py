@@ -563,7 +563,7 @@ def test_locks_of_an_excluded_machine_are_free_at_once() -> None:
                 assert cluster.now < begun + 2.0
             await cluster.wait_until(
                 lambda: all(
-                    cluster[thief].id not in {m.node for m in cluster[n].kv._ring().members}
+                    cluster[thief].id not in {m.node_id for m in cluster[n].kv._ring().members}
                     for n in others
                 ),
                 20.0,
@@ -764,8 +764,8 @@ def test_no_member_can_pose_as_another() -> None:
         async with cluster[1].sync.lock("ledger", ttl=30.0) as lease:
             assert isinstance(thief.log.group, MemberGroup)
             sessions = thief.log.group.machines.sessions().items()
-            own = next(id for id, info in sessions if info.node == thief.node)
-            others = [id for id, info in sessions if info.node == cluster[1].id]
+            own = next(id for id, info in sessions if info.node_id == thief.node)
+            others = [id for id, info in sessions if info.node_id == cluster[1].id]
             commands = [
                 encode(LogCommand(0, id, 1000 + number, 0, encode(CloseSession(other))))
                 for other in others

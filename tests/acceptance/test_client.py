@@ -64,7 +64,7 @@ def test_a_client_uses_everything_but_owns_nothing_and_never_votes() -> None:
         for node in cluster.nodes:
             statistics = node.statistics()
             assert client.name not in (*statistics.voters, *statistics.learners)
-            assert client.id not in {owner.node for owner in node.kv._ring().holdings}
+            assert client.id not in {owner.node_id for owner in node.kv._ring().holdings}
         assert client.statistics().role == "client"
 
     run_cluster(scenario, 4, seed=31, first=3, services=work)
@@ -263,7 +263,7 @@ def test_a_client_with_seeds_of_two_clusters_belongs_to_one_and_mixes_none() -> 
         for pair in pairs:
             ids = {cluster[number].id for number in pair}
             for number in pair:
-                known = {member.node for member in cluster[number].members()}
+                known = {member.node_id for member in cluster[number].members()}
                 assert ids <= known <= ids | {cluster[4].id}
 
     run_cluster(scenario, 5, seed=41, first=0)
@@ -383,7 +383,7 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         cluster.crash(5)
 
         def states(number: int) -> dict[str, MemberState]:
-            return {member.node: member.state for member in cluster[number].members()}
+            return {member.node_id: member.state for member in cluster[number].members()}
 
         wanted = {
             stopped.id: MemberState.LEFT,
@@ -393,7 +393,7 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         }
         for number in (0, 3):
             await cluster.wait_until(lambda n=number: states(n).items() >= wanted.items(), 30.0)  # type: ignore[misc]
-            listed = {member.node for member in listed_members(cluster[number].members())}
+            listed = {member.node_id for member in listed_members(cluster[number].members())}
             assert {stopped.id, crashed.id} <= listed
             assert not {client.id, dead_client.id} & listed
 

@@ -44,7 +44,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
             await held.wait()
             await cluster.sleep(0.5)  # Until all nodes have applied the grant.
             before = [
-                {m.node: (m.state, m.incarnation) for m in n.members()} for n in cluster.nodes
+                {m.node_id: (m.state, m.incarnation) for m in n.members()} for n in cluster.nodes
             ]
             terms = [node.statistics().raft_term for node in cluster.nodes]
             leader, token = cluster.leader(), cluster[2].sync.owner("ledger")
@@ -61,7 +61,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
         assert cluster.leader() == leader
         assert [node.statistics().raft_term for node in cluster.nodes] == terms
         for node, members in zip(cluster.nodes, before, strict=True):
-            assert {m.node: (m.state, m.incarnation) for m in node.members()} == members
+            assert {m.node_id: (m.state, m.incarnation) for m in node.members()} == members
         wrong = [
             n
             for n in cluster.notes

@@ -38,7 +38,7 @@ async def ready(cluster: Cluster) -> None:
     def settled() -> bool:
         found = [core_of(cluster, m.number) for m in cluster.machines if m.running]
         return all(
-            {member.node for member in core.ring.members} == participants
+            {member.node_id for member in core.ring.members} == participants
             and core.ring.revision == found[0].ring.revision
             and not any(len(chain) == 2 for chain in core.ring.replica_sets)
             and not core.anti_entropy.filling

@@ -77,7 +77,7 @@ def test_both_regions_work_through_a_cut_between_them_and_lose_nothing(seed: int
         # Config and locks need a majority of the voters, which is in the first of these regions.
         major, minor = (cluster.regions()[region] for region, _ in voters().most_common())
         for [row] in cluster[0].kv._ring().replica_sets:
-            assert len(regions_of(cluster, [owner.node for owner in row])) == 2
+            assert len(regions_of(cluster, [owner.node_id for owner in row])) == 2
         await call_from_all(cluster)
         assert await put(cluster, minor[0], 0) == {*KEYS}
         token = await hold(cluster, minor[0])

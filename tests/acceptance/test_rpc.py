@@ -647,7 +647,9 @@ def test_half_open_connection_is_detected(both: bool) -> None:
 
         def found(number: int, peer: str) -> bool:
             return any(
-                note.node == number and isinstance(note.what, LinkLost) and note.what.node == peer
+                note.node == number
+                and isinstance(note.what, LinkLost)
+                and note.what.node_id == peer
                 for note in cluster.notes
                 if note.at >= begun
             )

@@ -44,7 +44,7 @@ def is_separate(cluster: Cluster, numbers: Sequence[int]) -> bool:
     ids = sorted(node.id for node in nodes)
     known = {node.statistics().cluster for node in nodes}
     return len(known) == 1 and all(
-        node.statistics().ready and sorted(member.node for member in node.members()) == ids
+        node.statistics().ready and sorted(member.node_id for member in node.members()) == ids
         for node in nodes
     )
 

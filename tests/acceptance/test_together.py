@@ -38,7 +38,7 @@ def key_owner(cluster: Cluster) -> int:
     """Return the machine that is the first owner of `KEY`."""
     ring, _ = cluster[cluster.leader()]._kernel.ring.current()
     owner = ring.current(slot_of(seed_of("smoke"), KEY.encode()))[0]
-    return next(m.number for m in cluster.machines if cluster[m.number].id == owner.node)
+    return next(m.number for m in cluster.machines if cluster[m.number].id == owner.node_id)
 
 
 VICTIMS: dict[str, Callable[[Cluster], int]] = {

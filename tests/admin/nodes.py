@@ -214,7 +214,7 @@ class FakeKv:
 
     def _ring(self) -> Ring:
         a, b, dead = (ReplicaOwner(NodeId(letter * 32), BootId(1)) for letter in "abd")
-        members = (RingMember(a.node, a.boot, weight=2, zone="z"), RingMember(b.node, b.boot))
+        members = (RingMember(a.node_id, a.boot, weight=2, zone="z"), RingMember(b.node_id, b.boot))
         state = RingState(
             Revision(7),
             3,
@@ -403,7 +403,7 @@ class FakeNode:
     def members(self) -> tuple[GossipMember, ...]:
         return tuple(
             GossipMember(
-                node=NodeId(letter * 32),
+                node_id=NodeId(letter * 32),
                 boot=BootId(1),
                 name=letter,
                 address=self.address,

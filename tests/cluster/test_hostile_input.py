@@ -189,7 +189,7 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
                 )
         await cluster.sleep(1.0)
         await follower.config.set("shop", 1)
-        refused = [n.what.node for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)]
+        refused = [n.what.node_id for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)]
         assert refused == ([] if fault == "configuration" else [leader.id])
 
     run_cluster(scenario, nodes=3)

@@ -21,7 +21,7 @@ def member(
     is_refused: bool = False,
 ) -> GossipMember:
     return GossipMember(
-        node=NodeId(node),
+        node_id=NodeId(node),
         boot=BootId(1),
         name=node,
         address=Address("127.0.0.1", 1),

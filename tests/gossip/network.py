@@ -43,7 +43,7 @@ class Process:
         self.core = Gossip(
             me,
             settings=sim.settings,
-            random=random.Random(f"{sim.seed}/{me.node}/{me.boot}"),
+            random=random.Random(f"{sim.seed}/{me.node_id}/{me.boot}"),
             now=sim.now,
             wall_ms=WALL_MS + int(sim.now * 1000),
             remembered=remembered,
@@ -100,7 +100,7 @@ class Simulation:
             labels or {},
         )
         process = Process(self, me, remembered)
-        self.processes[me.node] = process
+        self.processes[me.node_id] = process
         self._down_hosts.discard(me.address)
         process.core.join([address(seed) for seed in seeds], self.now)
         self._after_step(process)
@@ -131,14 +131,16 @@ class Simulation:
                 and not host_down
                 and self._can_reach(process, other)
             ):
-                lost = LinkClosed(process.me.node, process.me.boot, clean=False)
+                lost = LinkClosed(process.me.node_id, process.me.boot, clean=False)
                 self._deliver_later(0.001, other, lost, None)
 
     def restart(self, process: Process, *, seeds: Iterable[int] = (0,)) -> Process:
         """Kill the process, and start the same node again with its member file."""
         self.crash(process)
         index = process.me.address.port
-        return self.start(index, seeds=seeds, node=process.me.node, remembered=process.remembered)
+        return self.start(
+            index, seeds=seeds, node=process.me.node_id, remembered=process.remembered
+        )
 
     def pause(self, process: Process, seconds: float) -> None:
         """Pause a process for `seconds`, like SIGSTOP and SIGCONT."""
@@ -155,11 +157,11 @@ class Simulation:
 
     def split(self, *groups: Iterable[Process]) -> None:
         """Partition the network into groups. Processes in no group belong to the first."""
-        self._groups = {p.me.node: k for k, group in enumerate(groups) for p in group}
+        self._groups = {p.me.node_id: k for k, group in enumerate(groups) for p in group}
 
     def sever(self, one: Process, other: Process) -> None:
         """Cut only the path between two processes."""
-        self._severed.add(frozenset((one.me.node, other.me.node)))
+        self._severed.add(frozenset((one.me.node_id, other.me.node_id)))
 
     def heal(self) -> None:
         """Undo `split` and `sever`."""
@@ -190,7 +192,7 @@ class Simulation:
 
     def agree(self) -> bool:
         """Return whether each running process lists exactly the running ones as alive."""
-        wanted = sorted(process.me.node for process in self.running)
+        wanted = sorted(process.me.node_id for process in self.running)
         return all(alive(p) == present(p) == wanted for p in self.running)
 
     def same(self) -> bool:
@@ -257,14 +259,14 @@ class Simulation:
 
         self._schedule(self.now + self._latency(), deliver)
 
-    def _stream(self, source: Process, node: NodeId, message: LinkMessage) -> None:
-        assert node != source.me.node
+    def _stream(self, source: Process, node_id: NodeId, message: LinkMessage) -> None:
+        assert node_id != source.me.node_id
         decoded = decode_link(encode(message))
-        target = self.processes.get(node)
+        target = self.processes.get(node_id)
         if target is None or not target.running or not self._can_reach(source, target):
             return
         self._link(source, target)
-        sender = GossipSender(source.me.boot, source.me.address, source.me.node)
+        sender = GossipSender(source.me.boot, source.me.address, source.me.node_id)
         # The constant delay keeps messages of a link in order.
         self._deliver_later(0.001, target, decoded, sender)
 
@@ -284,7 +286,7 @@ class Simulation:
             if target is not source:
                 self._link(source, target)
             me = target.me
-            answer = DialCompleted(dial.address, me.node, me.boot, "ok")
+            answer = DialCompleted(dial.address, me.node_id, me.boot, "ok")
             self._deliver_later(0.002, source, answer, None)
 
     def _deliver_later(
@@ -311,9 +313,9 @@ class Simulation:
     def _can_reach(self, one: Process, other: Process) -> bool:
         if one.me.address in self._down_hosts or other.me.address in self._down_hosts:
             return False
-        if frozenset((one.me.node, other.me.node)) in self._severed:
+        if frozenset((one.me.node_id, other.me.node_id)) in self._severed:
             return False
-        return self._groups.get(one.me.node, 0) == self._groups.get(other.me.node, 0)
+        return self._groups.get(one.me.node_id, 0) == self._groups.get(other.me.node_id, 0)
 
     def _listening(self, at: Address) -> Process | None:
         for process in self.processes.values():
@@ -332,23 +334,23 @@ def address(index: int) -> Address:
 
 def alive(process: Process) -> list[NodeId]:
     """Return the members that a process lists as alive, without suspects."""
-    return [m.node for m in process.core.members() if m.state is MemberState.ALIVE]
+    return [m.node_id for m in process.core.members() if m.state is MemberState.ALIVE]
 
 
 def present(process: Process) -> list[NodeId]:
     """Return the members that a process lists as alive or suspect."""
-    return [m.node for m in process.core.members() if m.state <= MemberState.SUSPECT]
+    return [m.node_id for m in process.core.members() if m.state <= MemberState.SUSPECT]
 
 
 def member(process: Process, other: Process) -> GossipMember:
     """Return the member `other` as `process` sees it."""
-    return next(m for m in process.core.members() if m.node == other.me.node)
+    return next(m for m in process.core.members() if m.node_id == other.me.node_id)
 
 
 def facts(process: Process) -> list[object]:
     """Return a process's records of living members, without fields that may differ locally."""
     return [
-        (m.node, m.boot, m.incarnation, m.address, m.labels, m.record, m.states)
+        (m.node_id, m.boot, m.incarnation, m.address, m.labels, m.record, m.states)
         for m in process.core.members()
         if m.state <= MemberState.SUSPECT
     ]

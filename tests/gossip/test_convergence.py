@@ -118,12 +118,12 @@ def test_crash_is_noted_once_on_every_other_node(host_down: bool, within: float)
     sim.run(10.0)
 
     deaths = [
-        (process.me.node, note.node)
+        (process.me.node_id, note.node_id)
         for process in sim.running
         for _, note in process.notes
         if isinstance(note, notes.MemberDied)
     ]
-    assert sorted(deaths) == [(process.me.node, victim.me.node) for process in sim.running]
+    assert sorted(deaths) == [(process.me.node_id, victim.me.node_id) for process in sim.running]
 
 
 @pytest.mark.sim
@@ -168,7 +168,7 @@ def test_loss_jitter_and_pauses_cause_no_death_in_a_thousand_intervals() -> None
         paused = sim.running[turn % 6]
         sim.pause(paused, 3.0 * interval)
         sim.run(10.0 * interval)
-        assert all(paused.me.node in alive(process) for process in sim.running)
+        assert all(paused.me.node_id in alive(process) for process in sim.running)
 
     assert sim.notes(notes.SelfAccused)
     assert not sim.notes(notes.MemberDied)
@@ -224,8 +224,8 @@ def test_node_never_loses_members_of_its_own_side(cut: float) -> None:
     sim.run(20.0)
 
     for side in sides:
-        names = {process.me.node for process in side}
-        died = {n.node for p in side for _, n in p.notes if isinstance(n, notes.MemberDied)}
+        names = {process.me.node_id for process in side}
+        died = {n.node_id for p in side for _, n in p.notes if isinstance(n, notes.MemberDied)}
         assert not died & names
 
 
@@ -241,7 +241,7 @@ def test_paused_node_refutes_and_accuses_no_other_node() -> None:
     accusers = {note.by for note in sim.notes(notes.MemberSuspected)}
     assert any(isinstance(note, notes.GossipStalled) for _, note in paused.notes)
     assert any(isinstance(note, notes.SelfAccused) for _, note in paused.notes)
-    assert paused.me.node not in accusers
+    assert paused.me.node_id not in accusers
     assert not sim.notes(notes.MemberDied)
     assert sim.agree()
 
@@ -259,8 +259,8 @@ def test_stalling_nodes_do_not_accuse_healthy_nodes() -> None:
         sim.run(9.0)
     sim.run(15.0)
 
-    victims = {note.node for note in sim.notes(notes.MemberSuspected)}
-    assert victims <= {process.me.node for process in stalling}
+    victims = {note.node_id for note in sim.notes(notes.MemberSuspected)}
+    assert victims <= {process.me.node_id for process in stalling}
     assert sim.agree()
 
 
@@ -371,5 +371,5 @@ def test_running_nodes_agree_after_any_faults(
     sim.heal()
     sim.run(40.0)
 
-    assert sim.agree(), {p.me.node: alive(p) for p in sim.running}
+    assert sim.agree(), {p.me.node_id: alive(p) for p in sim.running}
     assert sim.same()

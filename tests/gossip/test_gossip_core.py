@@ -121,7 +121,7 @@ def sent_messages(effects: GossipEffects, to: str | None = None) -> list[Datagra
 
 
 def state(node: Gossip, other: str) -> GossipMember:
-    return next(member for member in node.members() if member.node == other)
+    return next(member for member in node.members() if member.node_id == other)
 
 
 def test_accusation_is_refuted_directly_to_the_accuser() -> None:
@@ -171,7 +171,7 @@ def test_ping_for_another_process_is_answered_with_nack_and_alive() -> None:
     nack, own_alive = sent_messages(node.take(), to="a")[:2]
     assert nack == PingNack(5, NackReason.NOT_ME)
     assert isinstance(own_alive, AliveUpdate)
-    assert own_alive.node == ME.node
+    assert own_alive.node == ME.node_id
 
 
 def probe_of(node: Gossip, other: str, until: float) -> tuple[Ping, float]:
@@ -334,7 +334,7 @@ def test_join_with_a_name_in_use_is_refused() -> None:
 
     effects = node.take()
     assert (NodeId("x"), JoinRejection("name", "10.0.0.2", ord("a"))) in effects.streams
-    assert [member.node for member in node.members()] == ["a", "me"]
+    assert [member.node_id for member in node.members()] == ["a", "me"]
 
 
 def test_refused_join_is_noted_once_with_the_seed_that_refused() -> None:
@@ -366,7 +366,7 @@ def test_messages_of_another_cluster_are_not_merged() -> None:
 
     effects = node.take()
     assert (NodeId("c"), JoinRejection("other_cluster")) in effects.streams
-    assert [member.node for member in node.members()] == ["a", "me"]
+    assert [member.node_id for member in node.members()] == ["a", "me"]
     assert len([n for n in effects.notes if isinstance(n, notes.ClusterMismatch)]) == 2
 
 
@@ -376,7 +376,7 @@ def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_names_anothe
 
     node.receive(PushPull(6, False, False, [alive("a"), alive("c")]), sender("a", link=True), 0.2)
 
-    assert [member.node for member in node.members()] == ["a", "c", "me"]
+    assert [member.node_id for member in node.members()] == ["a", "c", "me"]
 
 
 def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_refuses_it() -> None:
@@ -386,11 +386,11 @@ def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_refuses_it()
 
     node.receive(JoinRejection("other_cluster"), sender("c", link=True), 0.1)
     node.receive(push, sender("c", link=True), 0.1)
-    assert [member.node for member in node.members()] == ["a", "me"]
+    assert [member.node_id for member in node.members()] == ["a", "me"]
     node.receive(JoinRejection("other_cluster"), sender("a", link=True), 0.2)
     node.receive(push, sender("c", link=True), 0.2)
 
-    assert [member.node for member in node.members()] == ["a", "c", "me"]
+    assert [member.node_id for member in node.members()] == ["a", "c", "me"]
 
 
 def test_death_reported_in_an_exchange_is_verified_by_a_probe() -> None:
@@ -471,7 +471,7 @@ def test_leave_ends_with_its_ack_and_the_node_can_join_again() -> None:
     node.receive(PingAck(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("a"), 0.11)
 
     assert effects.persist is not None
-    assert [member.node for member in effects.persist.members] == ["a"]
+    assert [member.node_id for member in effects.persist.members] == ["a"]
     assert notes.LeaveCompleted(1) in node.take().notes
     node.join([address("a")], 0.2)
     assert state(node, "me").state is MemberState.ALIVE
@@ -553,7 +553,7 @@ def test_the_first_other_members_are_saved_at_once() -> None:
     node.receive(alive("a"), sender("a"), 0.0)
     saved = [effects.persist for effects in run(node, 0.5) if effects.persist]
 
-    assert [[member.node for member in each.members] for each in saved] == [["a"]]
+    assert [[member.node_id for member in each.members] for each in saved] == [["a"]]
 
 
 def test_forgotten_member_is_marked_as_left() -> None:
@@ -581,7 +581,7 @@ def test_tombstones_expire() -> None:
     observed = [n for effects in run(node, 4.2) for n in effects.notes]
 
     assert notes.MemberReaped(NodeId("a")) in observed
-    assert [member.node for member in node.members()] == ["me"]
+    assert [member.node_id for member in node.members()] == ["me"]
 
 
 def test_oversized_record_or_user_state_raises_limit_error() -> None:
@@ -633,6 +633,6 @@ def test_updates_in_any_order_and_repetition_yield_the_same_table(
         for message in sequence:
             node.receive(message, sender("x"), 0.0)
             node.check()
-        tables.append([(m.node, m.state, m.incarnation, m.states) for m in node.members()])
+        tables.append([(m.node_id, m.state, m.incarnation, m.states) for m in node.members()])
 
     assert tables[0] == tables[1]

@@ -18,7 +18,7 @@ from tests.gossip.network import Simulation
 
 def entry(incarnation: int, state: MemberState) -> MemberEntry:
     return MemberEntry(
-        node=NodeId("m"),
+        node_id=NodeId("m"),
         boot=BootId(1),
         name="m",
         address=Address("h", 1),
@@ -54,12 +54,12 @@ def test_swim_4_2_only_the_member_itself_raises_its_incarnation() -> None:
     sim = Simulation(3)
     nodes = sim.cluster(5)
     sim.run(5.0)
-    before = {member.node: member.incarnation for member in nodes[0].core.members()}
+    before = {member.node_id: member.incarnation for member in nodes[0].core.members()}
 
     sim.crash(nodes[4], host_down=True)
     sim.run(20.0)
 
-    after = {member.node: member.incarnation for member in nodes[0].core.members()}
+    after = {member.node_id: member.incarnation for member in nodes[0].core.members()}
     assert after == before
 
 

@@ -220,7 +220,7 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
         sim.do(process, lambda core, now: core.set_cluster(1, now))
     sim.run(2.0)
     faulty = processes[3]
-    nodes = [process.me.node for process in processes] + [NodeId("invented")]
+    nodes = [process.me.node_id for process in processes] + [NodeId("invented")]
     boots = [process.me.boot for process in processes] + [BootId(7)]
     nonsense = Nonsense(
         rng,
@@ -229,7 +229,7 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
     )
     for _ in range(60):
         target = processes[rng.randrange(3)]
-        sender = GossipSender(faulty.me.boot, faulty.me.address, faulty.me.node)
+        sender = GossipSender(faulty.me.boot, faulty.me.address, faulty.me.node_id)
         message = nonsense.of(rng.choice([DatagramMessage, LinkMessage]))
         target.core.receive(message, sender, sim.now)
         sim.do(target, lambda core, now: None)
@@ -242,7 +242,7 @@ def test_an_absurd_incarnation_does_not_exclude_a_living_member() -> None:
     sim = Simulation()
     one, two, victim = sim.cluster(3)
     sim.run(2.0)
-    dead = DeadUpdate(victim.me.node, Incarnation(MOST), (), EvidenceKind.SILENCE, 0.0)
+    dead = DeadUpdate(victim.me.node_id, Incarnation(MOST), (), EvidenceKind.SILENCE, 0.0)
     sender = GossipSender(BootId(7), address(99))
     for process in (one, two, victim):
         sim.do(process, lambda core, now: core.receive(dead, sender, now))
@@ -256,7 +256,7 @@ def test_a_flood_of_accusations_counts_as_one() -> None:
     sim.run(2.0)
     for _ in range(100):
         known = member(victim, victim).incarnation
-        accusation = SuspectUpdate(victim.me.node, known, one.me.node, EvidenceKind.SILENCE)
+        accusation = SuspectUpdate(victim.me.node_id, known, one.me.node_id, EvidenceKind.SILENCE)
         sender = GossipSender(one.me.boot, one.me.address)
         sim.do(victim, lambda core, now: core.receive(accusation, sender, now))  # noqa: B023
         assert member(victim, victim).incarnation == known + 1
@@ -268,7 +268,7 @@ def test_a_flood_of_absurd_incarnations_does_not_use_them_up() -> None:
     sim = Simulation()
     one, _, victim = sim.cluster(3)
     sim.run(2.0)
-    dead = DeadUpdate(victim.me.node, Incarnation(MOST), (), EvidenceKind.SILENCE, 0.0)
+    dead = DeadUpdate(victim.me.node_id, Incarnation(MOST), (), EvidenceKind.SILENCE, 0.0)
     flood = PushPull(0, True, False, [dead] * 1000)
     sender = GossipSender(BootId(7), address(99), NodeId("x"))
     for _ in range(10):
@@ -287,7 +287,7 @@ def test_a_second_death_that_is_older_ends_the_timers_of_the_first() -> None:
         core.receive(dead, GossipSender(BootId(7), address(99)), 0.0)
     while core.deadline < 30.0:
         core.wake(core.deadline)
-    assert [member.node for member in core.members()] == [ME.node]
+    assert [member.node_id for member in core.members()] == [ME.node_id]
 
 
 def test_a_flood_of_invented_user_states_is_replaced_soon() -> None:
@@ -329,7 +329,7 @@ def test_a_member_invented_again_and_again_does_not_keep_out_a_new_process() -> 
         for process in others:
             process.core.receive(invented, GossipSender(BootId(7), address(99)), sim.now)
         sim.run(2.0)
-        assert all(new.me.node in present(process) for process in others)
+        assert all(new.me.node_id in present(process) for process in others)
 
 
 def test_a_member_replaces_a_user_state_that_another_node_set_in_its_name() -> None:

@@ -47,7 +47,7 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
             keys = [
                 key
                 for key in "abcdefgh"
-                if ring.current(slot_of(seed_of(name), key.encode()))[0].node != cluster[late].id
+                if ring.current(slot_of(seed_of(name), key.encode()))[0].node_id != cluster[late].id
             ]
             cluster.pause(late, pause)
             begun = cluster.now

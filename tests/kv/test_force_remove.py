@@ -46,7 +46,7 @@ class FakeKernel:
     def all(self) -> tuple[GossipMember, ...]:
         return tuple(
             GossipMember(
-                node=node,
+                node_id=node,
                 boot=BootId(1),
                 name=node[0],
                 address=Address("127.0.0.1", 1),
@@ -74,8 +74,8 @@ class FakeKernel:
         return encode(self.answer)
 
 
-def member(node: NodeId, boot: int) -> RingMember:
-    return RingMember(node, BootId(boot), incarnation=Incarnation(boot))
+def member(node_id: NodeId, boot: int) -> RingMember:
+    return RingMember(node_id, BootId(boot), incarnation=Incarnation(boot))
 
 
 def kv_on(kernel: FakeKernel) -> Kv:

@@ -117,7 +117,7 @@ def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_repl
 
         await cluster[4].wait_ready(120.0)
 
-        assert all(owner.node != crashed for owner in cluster[4].kv._ring().holdings)
+        assert all(owner.node_id != crashed for owner in cluster[4].kv._ring().holdings)
 
     run_cluster(scenario, 5, first=4, settings=SLOW)
 

@@ -80,13 +80,13 @@ class Node:
     def hello(self) -> Hello:
         return Hello(self.node, self.boot, str(self.node), self.address, self.label)
 
-    def _frame(self, channel: Channel, node: NodeId, boot: BootId, body: bytes) -> None:
-        self.frames.append((channel, node, boot, body))
+    def _frame(self, channel: Channel, node_id: NodeId, boot: BootId, body: bytes) -> None:
+        self.frames.append((channel, node_id, boot, body))
         self.on_frame(body)
 
-    def _calls(self, node: NodeId, boot: BootId, bodies: list[bytes]) -> None:
+    def _calls(self, node_id: NodeId, boot: BootId, bodies: list[bytes]) -> None:
         for body in bodies:
-            self._frame(Channel.RPC, node, boot, body)
+            self._frame(Channel.RPC, node_id, boot, body)
 
     def _on_error(self, source: str, error: Exception) -> None:
         self.errors.append(f"{type(error).__name__}: {error}")

@@ -246,7 +246,7 @@ async def test_dial_returns_the_node_at_the_address(
 
     result = await a.links.dial(b.address, None, 1.0)
 
-    assert (result.outcome, result.node, result.boot) == ("ok", b.node, b.boot)
+    assert (result.outcome, result.node_id, result.boot) == ("ok", b.node, b.boot)
     assert len(a.ups) == 1
 
 
@@ -279,7 +279,7 @@ async def test_dial_reports_an_unexpected_node(sim: Simulation, autojump_clock: 
 
     result = await a.links.dial(b.address, NodeId("c"), 1.0)
 
-    assert (result.outcome, result.node) == ("rejected:other", b.node)
+    assert (result.outcome, result.node_id) == ("rejected:other", b.node)
     assert a.notes == b.notes == []
 
 

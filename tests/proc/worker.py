@@ -139,8 +139,8 @@ class Worker:
     async def owner(self, key: str) -> str:
         """Return the name of the first owner of a key."""
         ring, _ = self._node._kernel.ring.current()
-        owner = ring.current(slot_of(seed_of("items"), key.encode()))[0].node
-        return next(member.name for member in self._node.members() if member.node == owner)
+        owner = ring.current(slot_of(seed_of("items"), key.encode()))[0].node_id
+        return next(member.name for member in self._node.members() if member.node_id == owner)
 
     async def keys(self, secret: str) -> bool:
         """Replace the cluster keys."""

@@ -73,8 +73,8 @@ class Harness:
         return self.core.ring.current(slot)
 
     def up(self, names: str, zones: Mapping[str, str] = {}) -> None:
-        boots = {owner(name).node: owner(name).boot for name in names}
-        of_node = {owner(name).node: zone for name, zone in zones.items()}
+        boots = {owner(name).node_id: owner(name).boot for name in names}
+        of_node = {owner(name).node_id: zone for name, zone in zones.items()}
         self.core.receive(LiveMembersChanged(boots, zones=of_node), self.now)
 
     def propose(self, names: str) -> None:
@@ -156,7 +156,7 @@ class Harness:
 
     def take(self, name: str) -> SendRingRequest:
         """Remove and return the first unanswered request to a node."""
-        at = next(n for n, ask in enumerate(self.asks) if ask.owner.node == name)
+        at = next(n for n, ask in enumerate(self.asks) if ask.owner.node_id == name)
         return self.asks.pop(at)
 
     def answer(
@@ -186,7 +186,7 @@ class Harness:
 
     @property
     def asked(self) -> list[str]:
-        return sorted(ask.owner.node for ask in self.asks)
+        return sorted(ask.owner.node_id for ask in self.asks)
 
 
 def asks_for_clock(ask: SendRingRequest) -> bool:

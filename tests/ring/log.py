@@ -29,7 +29,7 @@ def members(names: str) -> tuple[RingMember, ...]:
     found: list[RingMember] = []
     for letter in names:
         if letter.isdigit():
-            node = found.pop().node
+            node = found.pop().node_id
             found.append(
                 RingMember(node, BootId(int(letter)), incarnation=Incarnation(int(letter)))
             )

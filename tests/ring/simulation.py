@@ -154,7 +154,7 @@ class Simulation:
         """Record which slots in use have lost as many owners as acknowledge a write."""
         for slot in {slot_of(seed_of(BUCKET), o.key): None for o in self.history}:
             row = self.states[-1].current[slot]
-            living = [o for o in row if self._lives(int(o.node, 16) - 1, o.boot)]
+            living = [o for o in row if self._lives(int(o.node_id, 16) - 1, o.boot)]
             if len(row) - len(living) >= quorum_size(len(row)):
                 self._losing.setdefault(slot, self.now)
             elif slot in self._losing:
@@ -261,7 +261,7 @@ class Simulation:
     # Messages.
 
     def _send(self, number: int, boot: int, ask: SendRingRequest) -> None:
-        to = int(ask.owner.node, 16) - 1
+        to = int(ask.owner.node_id, 16) - 1
         body = encode(ask.request)
         node = self.nodes[to]
         answered = [False]
@@ -471,7 +471,7 @@ class Simulation:
         slot, name = slot_of(seed_of(BUCKET), key), name_of(BUCKET, key)
         found = []
         for owner in self.states[-1].current[slot]:
-            node = self.nodes[int(owner.node, 16) - 1]
+            node = self.nodes[int(owner.node_id, 16) - 1]
             if node.core is not None and node.boots == owner.boot:
                 found.append(node.core.replica.store.get(slot, name, int(node.now() * 1000)))
         return found

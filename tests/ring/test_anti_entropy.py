@@ -93,7 +93,7 @@ class Harness:
         self.asks.append((transfer, owner, request))
 
     def is_up(self, owner: ReplicaOwner) -> bool:
-        return owner.node in self.up and owner.boot == 1
+        return owner.node_id in self.up and owner.boot == 1
 
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
@@ -120,7 +120,7 @@ class Harness:
         return request
 
     def kinds(self) -> list[tuple[str, str]]:
-        return [(type(request).__name__, asked.node) for _, asked, request in self.asks]
+        return [(type(request).__name__, asked.node_id) for _, asked, request in self.asks]
 
     # Entries.
 
@@ -134,7 +134,7 @@ class Harness:
         """Return a slot with these current owners; if `first`, names[0] is its first owner."""
         ring = self.replica.ring
         for slot in range(SLOTS):
-            row = [o.node for o in ring.current(slot)]
+            row = [o.node_id for o in ring.current(slot)]
             if {*row} == {*names} and (not first or row[0] == names[0]):
                 return slot
         raise AssertionError("no such slot")
@@ -452,7 +452,7 @@ def test_copies_are_compared_with_each_owner_in_turn() -> None:
     seen = []
     for _ in range(6):
         harness.wait(7.0)
-        seen += [asked.node for _, asked, _ in harness.asks]
+        seen += [asked.node_id for _, asked, _ in harness.asks]
         harness.answer(compared())
 
     assert seen == ["b", "c", "d", "b", "c", "d"]

@@ -403,10 +403,10 @@ def test_living_boot_is_never_proven_dead(steps: list[tuple[str, object, object]
         applied = log.do(command_of(step, log.state))
         if step[0] == "propose" and not isinstance(applied.result, RingCommandRejected):
             for member in log.state.members:
-                highest[member.node] = max(highest.get(member.node, 0), member.boot)
+                highest[member.node_id] = max(highest.get(member.node_id, 0), member.boot)
 
         for one in log.state.gone:
-            assert one.boot < highest[one.node]
+            assert one.boot < highest[one.node_id]
 
 
 def test_states_that_differ_in_anything_differ_in_their_bytes() -> None:

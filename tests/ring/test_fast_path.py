@@ -86,7 +86,7 @@ def test_reads_ask_owners_in_the_region_of_this_node_if_these_are_enough() -> No
         harness.asks.clear()
         for _ in range(6):
             harness.get(one=one)
-        return {ask.owner.node for ask in harness.asks}
+        return {ask.owner.node_id for ask in harness.asks}
 
     harness.up("abcd", {"d": "eu/a", near: "eu/b", other: "eu/c", far: "us/a"})
     assert asked(one=False) == asked(one=True) == {near, other}
@@ -239,7 +239,7 @@ def is_another_boot(harness: Harness) -> None:
 
 
 def does_not_answer(harness: Harness) -> None:
-    harness.silent(harness.asks[0].owner.node)
+    harness.silent(harness.asks[0].owner.node_id)
 
 
 def answers_after_a_write_here(harness: Harness) -> None:
@@ -425,7 +425,7 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
     sent = [
         [len(data) - HEADER_SIZE for _, _, data in ask.request.entries]
         for ask in harness.asks
-        if ask.owner.node == "b" and isinstance(ask.request, MultiWriteRequest)
+        if ask.owner.node_id == "b" and isinstance(ask.request, MultiWriteRequest)
     ]
     assert [len(page) for page in sent] == [128, 73, 1, 1, 1]
     assert sent[-1] == [limits.KV_PAGE_BYTES * 2]

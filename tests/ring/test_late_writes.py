@@ -15,9 +15,9 @@ def test_repair_refused_as_too_old_is_decided_by_a_ballot() -> None:
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, b"b\0k", entry(5))
     number = harness.get()
-    harness.answer(harness.asks[0].owner.node, entry=None)
+    harness.answer(harness.asks[0].owner.node_id, entry=None)
 
-    harness.answer(harness.asks[0].owner.node, ReplicaCode.TOO_OLD)
+    harness.answer(harness.asks[0].owner.node_id, ReplicaCode.TOO_OLD)
 
     assert {type(ask.request) for ask in harness.asks[-2:]} == {PaxosPrepare}
     assert number not in harness.done
@@ -31,10 +31,10 @@ def test_write_repeated_after_its_key_may_have_been_deleted_is_uncertain(refusal
 
     number = harness.put(version=Version(version))
     for _ in range(3 - refusals):
-        harness.answer(harness.asks[0].owner.node)
+        harness.answer(harness.asks[0].owner.node_id)
     for _ in range(refusals):
         if harness.asks:
-            harness.answer(harness.asks[0].owner.node, ReplicaCode.TOO_OLD)
+            harness.answer(harness.asks[0].owner.node_id, ReplicaCode.TOO_OLD)
 
     error = harness.done[number]
     assert isinstance(error, UncertainError)

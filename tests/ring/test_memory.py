@@ -69,7 +69,7 @@ class Group:
                 effects = core.take()
                 self.results += [result for _, result in effects.done]
                 for ask in effects.asks:
-                    other = self.cores[ask.owner.node]
+                    other = self.cores[ask.owner.node_id]
                     answer = other.serve(ask.request, NodeId(name), self.now, 0)
                     assert answer is not None
                     core.receive(RingResponseReceived(ask.token, answer), self.now)

@@ -139,7 +139,7 @@ def test_unacknowledged_write_is_uncertain_and_reports_its_version() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.put()
-    name = harness.asks[0].owner.node
+    name = harness.asks[0].owner.node_id
     harness.answer(name)
 
     harness.wait(2.1)
@@ -226,7 +226,7 @@ def test_read_asks_the_fewest_owners_first() -> None:
 
     number = harness.get()
     [ask] = harness.asks
-    harness.answer(ask.owner.node, entry=entry(5))
+    harness.answer(ask.owner.node_id, entry=entry(5))
 
     assert harness.done == {number: entry(5)}
     assert isinstance(ask.request, KeyReadRequest)
@@ -247,7 +247,7 @@ def test_read_repairs_different_copies_before_it_ends() -> None:
     number = harness.get()
     [ask] = harness.asks
 
-    harness.answer(ask.owner.node, entry=entry(7))
+    harness.answer(ask.owner.node_id, entry=entry(7))
 
     # This node's copy was older. With the repair, two owners have the newest entry.
     assert harness.done == {number: entry(7)}
@@ -261,13 +261,13 @@ def test_value_that_has_expired_at_one_owner_expires_at_a_quorum_before_the_answ
     number = harness.get()
 
     [ask] = harness.asks
-    harness.answer(ask.owner.node, entry=entry(5, left=1))
+    harness.answer(ask.owner.node_id, entry=entry(5, left=1))
 
     assert harness.done == {}
     written = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert written
     assert all(is_tombstone(request.entry) for request in written)
-    harness.answer(ask.owner.node)
+    harness.answer(ask.owner.node_id)
     assert [*harness.done] == [number]
 
 
@@ -295,19 +295,19 @@ def test_repair_refused_for_a_promise_is_finally_decided_by_a_ballot() -> None:
             harness.wait(0.005)
         elif isinstance(harness.asks[0].request, KeyReadRequest):
             reads += 1
-            harness.answer(harness.asks[0].owner.node, entry=None)
+            harness.answer(harness.asks[0].owner.node_id, entry=None)
         else:
             repair = harness.asks[0].request
             assert isinstance(repair, KeyWriteRequest)
             assert repair.repair
             harness.answer(
-                harness.asks[0].owner.node, ReplicaCode.REFUSED, promised=version_bytes(9, 2)
+                harness.asks[0].owner.node_id, ReplicaCode.REFUSED, promised=version_bytes(9, 2)
             )
     assert reads == 5
     assert harness.now - started < 0.2
 
     prepares = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
-    assert [ask.owner.node for ask in prepares] == ["b", "c"]
+    assert [ask.owner.node_id for ask in prepares] == ["b", "c"]
     harness.asks = prepares
     harness.answer("b")
     accepts = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
@@ -324,16 +324,16 @@ def test_read_does_not_return_a_conditional_write_that_a_newer_one_has_replaced(
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, NAME, entry(5, flags=CONDITIONAL))
     number = harness.get()
-    harness.answer(harness.asks[0].owner.node, entry=None)
+    harness.answer(harness.asks[0].owner.node_id, entry=None)
 
     newer = entry(7, flags=CONDITIONAL)
-    harness.answer(harness.asks[0].owner.node, ReplicaCode.NEWER_VERSION, newer)
+    harness.answer(harness.asks[0].owner.node_id, ReplicaCode.NEWER_VERSION, newer)
     assert number not in harness.done
 
     harness.core.replica.store.apply(harness.slot, NAME, newer)
     harness.asks.clear()
     harness.wait(0.02)
-    harness.answer(harness.asks[0].owner.node, entry=newer)
+    harness.answer(harness.asks[0].owner.node_id, entry=newer)
     assert harness.done[number] == newer
 
 
@@ -518,7 +518,7 @@ def test_other_nodes_relay_to_the_first_owner_and_return_its_answer() -> None:
     number = harness.write_if(left=500)
     [ask] = harness.asks
     assert isinstance(ask.request, CoordinateRequest)
-    assert (ask.owner.node, ask.request.budget_ms) == ("a", 2000)
+    assert (ask.owner.node_id, ask.request.budget_ms) == ("a", 2000)
     assert ask.request.entry is not None
     assert expiry_of(ask.request.entry) == 500
 
@@ -582,7 +582,7 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
         500,
     )
 
-    assert harness.core.serve(request, owner("b").node, now, 77) is None
+    assert harness.core.serve(request, owner("b").node_id, now, 77) is None
     harness.perform()
     harness.answer("b")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
@@ -606,7 +606,7 @@ def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.Monk
         NO_VERSION,
         500,
     )
-    did = harness.core.serve(request, owner("b").node, harness.now, 77)
+    did = harness.core.serve(request, owner("b").node_id, harness.now, 77)
 
     assert isinstance(did, CoordinateResponse)
     assert did.error == "OverloadedError"
@@ -618,7 +618,7 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
 ) -> None:
     """Its condition holds again, because the key has been deleted since."""
     harness = Harness(names="a")
-    origin = owner("b").node
+    origin = owner("b").node_id
 
     def send(number: int, flags: int, condition: bytes) -> CoordinateResponse:
         entry = pack_entry(NO_VERSION, end=0, flags=CONDITIONAL | flags, value=b"")
@@ -661,7 +661,7 @@ def do(harness: Harness, name: str, *, write: bool = True, is_update: bool = Fal
     """Let another node send a `CoordinateRequest` request. The handle is the number of its letter."""
     entry = pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"w") if write else None
     request = CoordinateRequest(1, 1, 1, harness.slot, NAME, entry, NO_VERSION, 2000, is_update)
-    assert harness.core.serve(request, owner(name).node, harness.now, ord(name)) is None
+    assert harness.core.serve(request, owner(name).node_id, harness.now, ord(name)) is None
     harness.perform()
 
 
@@ -795,7 +795,7 @@ def test_answer_of_the_wrong_type_counts_as_no_answer() -> None:
 
     read = harness.get()
     [ask] = harness.asks
-    harness.tell(harness.take(ask.owner.node), CoordinateResponse(0, 1, 1))
+    harness.tell(harness.take(ask.owner.node_id), CoordinateResponse(0, 1, 1))
     assert read not in harness.done
 
 

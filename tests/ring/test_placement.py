@@ -72,7 +72,7 @@ def test_tables_match_the_vectors(
 ) -> None:
     found = placement_table(of, replicas)
 
-    named = [[of[index].node for index in row] for row in found]
+    named = [[of[index].node_id for index in row] for row in found]
     assert ["".join(named[slot]) for slot in (0, 1, 2, 3, 1023)] == rows.split()
     assert [owned(found)[index] for index in range(len(of))] == [int(n) for n in copies.split()]
     assert xxh3("\n".join(",".join(row) for row in named).encode()) == checksum
@@ -153,13 +153,14 @@ def test_twice_the_weight_gets_twice_the_keys() -> None:
         of = cluster(Random(number), 10)
         heavy, *others = of
         of = sorted(
-            [RingMember(heavy.node, heavy.boot, weight=2), *others], key=lambda member: member.node
+            [RingMember(heavy.node_id, heavy.boot, weight=2), *others],
+            key=lambda member: member.node_id,
         )
         load = Counter[NodeId]()
         for slot, row in enumerate(placement_table(of, 3)):
-            load.update({of[index].node: keys[slot] for index in row})
-        single = sum(load[member.node] for member in others) / 9
-        assert 1.6 <= load[heavy.node] / single <= 2.4
+            load.update({of[index].node_id: keys[slot] for index in row})
+        single = sum(load[member.node_id] for member in others) / 9
+        assert 1.6 <= load[heavy.node_id] / single <= 2.4
 
 
 @pytest.mark.slow
@@ -167,11 +168,11 @@ def test_twice_the_weight_gets_twice_the_keys() -> None:
 def test_joining_and_leaving_move_little_more_than_they_must(count: int) -> None:
     kept = PlacementCache()
     for number in range(20):
-        large = sorted(cluster(Random(number), count + 1), key=lambda member: member.node)
+        large = sorted(cluster(Random(number), count + 1), key=lambda member: member.node_id)
         small = large[: number % count] + large[number % count + 1 :]
 
         before, after = (
-            [{of[index].node for index in row} for row in placement_table(of, 3, kept)]
+            [{of[index].node_id for index in row} for row in placement_table(of, 3, kept)]
             for of in (small, large)
         )
 
@@ -190,7 +191,7 @@ GROUPS = st.lists(
     ),
     min_size=1,
     max_size=8,
-    unique_by=lambda member: member.node,
+    unique_by=lambda member: member.node_id,
 )
 
 
@@ -214,7 +215,7 @@ def test_table_depends_on_the_members_alone(
 def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
     of: list[RingMember], replicas: int
 ) -> None:
-    ordered = sorted(of, key=lambda member: member.node)
+    ordered = sorted(of, key=lambda member: member.node_id)
     zones = Counter(member.zone for member in of)
     wanted = min(replicas, len(of))
     # The largest number of copies of a row that one zone must take if the zones are large enough.
@@ -250,7 +251,7 @@ def in_regions(*zones: str) -> list[RingMember]:
 def test_copies_are_spread_over_regions_first_then_over_their_zones(
     zones: str, of_region: tuple[set[int], ...], of_zone: int
 ) -> None:
-    of = sorted(in_regions(*zones.split()), key=lambda member: member.node)
+    of = sorted(in_regions(*zones.split()), key=lambda member: member.node_id)
     regions = list(dict.fromkeys(region_of(zone) for zone in zones.split()))
 
     rows = [[of[index] for index in row] for row in placement_table(of, 3)]

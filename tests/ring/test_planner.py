@@ -106,7 +106,7 @@ class Leader:
 
     def report_all(self) -> None:
         for of in self.state.owners():
-            view = self.views.get(of.node)
+            view = self.views.get(of.node_id)
             if view and view.boot == of.boot and view.state in ("alive", "suspect"):
                 self.report(of)
 
@@ -141,7 +141,7 @@ class Leader:
 
     def members(self) -> str:
         return "".join(
-            f"{member.node}{member.boot if member.boot > 1 else ''}"
+            f"{member.node_id}{member.boot if member.boot > 1 else ''}"
             for member in self.state.members
         )
 
@@ -568,7 +568,7 @@ def test_settling_waits_for_a_quorum_and_not_for_dead_owners() -> None:
     leader.run(1.0)
 
     for slot in leader.state.joint():
-        living = [o for o in leader.state.next[slot] if o.node in ("c", "d")]
+        living = [o for o in leader.state.next[slot] if o.node_id in ("c", "d")]
         assert len(living) < quorum_size(3)
 
 
@@ -700,8 +700,8 @@ class Schedule:
     ) -> None:
         leader = self.leader
         if isinstance(command, ProposeRingEpoch):
-            old = {member.node: member for member in before.members}
-            new = {member.node: member for member in command.members}
+            old = {member.node_id: member for member in before.members}
+            new = {member.node_id: member for member in command.members}
             for name, view in views.items():
                 node = NodeId(name)
                 if view.state == "suspect" and not (node in old and old[node].owner in before.gone):
@@ -725,7 +725,8 @@ class Schedule:
                 living = [
                     o
                     for o in row
-                    if views[o.node].boot == o.boot and views[o.node].state in ("alive", "suspect")
+                    if views[o.node_id].boot == o.boot
+                    and views[o.node_id].state in ("alive", "suspect")
                 ]
                 assert len(living) >= quorum_size(len(row))
                 former = before.current[slot]

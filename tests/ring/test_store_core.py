@@ -148,7 +148,7 @@ def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> N
     assert put is not None
     while put.ended > sim.now:
         sim.run(sim.now + 0.001)
-    owners = [int(o.node, 16) - 1 for o in sim.states[-1].current[_slot()]]
+    owners = [int(o.node_id, 16) - 1 for o in sim.states[-1].current[_slot()]]
 
     sim.crash(owners[seed % 3])
 
@@ -162,7 +162,7 @@ def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> N
 def test_two_crashes_at_once_give_the_value_or_no_quorum_never_nothing(seed: int) -> None:
     sim = formed(seed)
     put = done(sim, sim.do(0, "put", b"k", 7))
-    owners = [int(o.node, 16) - 1 for o in sim.states[-1].current[_slot()]]
+    owners = [int(o.node_id, 16) - 1 for o in sim.states[-1].current[_slot()]]
     for owner in owners[:2]:
         sim.crash(owner)
 

@@ -39,7 +39,7 @@ class Sent(msgspec.Struct, frozen=True):
     """One attempt that the router has made."""
 
     at: float
-    node: NodeId
+    node_id: NodeId
     endpoint: str
     body: bytes
     deadline: float
@@ -139,7 +139,7 @@ class FakeKernel:
         endpoints: tuple[str, ...] = (),
     ) -> None:
         self._members[node(number)] = GossipMember(
-            node=node(number),
+            node_id=node(number),
             boot=BootId(1),
             name=f"node-{number}",
             address=Address("127.0.0.1", 1),
@@ -167,7 +167,7 @@ class FakeKernel:
     def all(self) -> tuple[GossipMember, ...]:
         return tuple(self._members.values())
 
-    def may_announce(self, node: NodeId, service: str) -> bool:
+    def may_announce(self, node_id: NodeId, service: str) -> bool:
         return True
 
     def on_change(self, observer: Callable[[], None]) -> None:
@@ -180,7 +180,7 @@ class FakeKernel:
 
     async def attempt(
         self,
-        node: NodeId,
+        node_id: NodeId,
         endpoint: str,
         body: bytes,
         deadline: float,
@@ -194,13 +194,13 @@ class FakeKernel:
         fail_if_peer_dead: object = True,
     ) -> ResponseFrame:
         now = self.runtime.clock.now()
-        sent = Sent(now, node, endpoint, body, deadline, attempt, dict(metadata or {}), token)
+        sent = Sent(now, node_id, endpoint, body, deadline, attempt, dict(metadata or {}), token)
         self.sent.append(sent)
-        return await self.scripts.get(node, self.default)(sent)
+        return await self.scripts.get(node_id, self.default)(sent)
 
     def post(
         self,
-        node: NodeId,
+        node_id: NodeId,
         endpoint: str,
         body: bytes,
         deadline: float,
@@ -220,7 +220,7 @@ class FakeKernel:
             with scope:
                 try:
                     outcome: Outcome = await self.attempt(
-                        node,
+                        node_id,
                         endpoint,
                         body,
                         deadline,

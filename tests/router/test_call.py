@@ -59,7 +59,7 @@ async def fails(router: Router, endpoint: Endpoint = BUY, **kinds: float) -> Mic
 
 
 def nodes(kernel: FakeKernel) -> list[int]:
-    return [int(sent.node, 16) for sent in kernel.sent]
+    return [int(sent.node_id, 16) for sent in kernel.sent]
 
 
 async def test_a_call_sends_its_arguments_and_returns_the_result(autojump_clock: MockClock) -> None:
@@ -440,7 +440,7 @@ def slow(seconds: float) -> Script:
 
     async def script(sent: Sent) -> ResponseFrame:
         await trio.sleep(seconds)
-        return ResponseFrame(1, LOAD, 0, b"%d" % int(sent.node, 16))
+        return ResponseFrame(1, LOAD, 0, b"%d" % int(sent.node_id, 16))
 
     return script
 
@@ -539,7 +539,7 @@ async def test_a_failed_hedge_does_not_end_the_call(
 
     result = await router_on(kernel)._call(LOOK, ("hat",), timeout=3.0)
 
-    assert result == str(int(kernel.sent[0].node, 16))
+    assert result == str(int(kernel.sent[0].node_id, 16))
     assert len(kernel.sent) == 3
 
 

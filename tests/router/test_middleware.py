@@ -88,7 +88,7 @@ async def test_call_middleware_runs_once_and_attempt_middleware_per_attempt(
 
     assert await router._call(SHOP, ("hat",)) == "hat"
 
-    one, two = (f"node-{int(sent.node, 16)}" for sent in kernel.sent)
+    one, two = (f"node-{int(sent.node_id, 16)}" for sent in kernel.sent)
     assert one != two
     assert log == [
         *("outer 0 none", "inner 0 none"),
@@ -238,7 +238,7 @@ async def test_concurrent_attempts_go_to_the_instances_picked_for_them(
 
     await router_on(kernel, both, slowly)._call(SHOP, ("hat",))
 
-    assert len({sent.node for sent in kernel.sent}) == 2
+    assert len({sent.node_id for sent in kernel.sent}) == 2
 
 
 async def test_middleware_may_replace_the_error_at_the_deadline(

@@ -81,7 +81,7 @@ class Caller:
 
     def __init__(self, sim: Simulation, process: Process) -> None:
         self.sim, self.process = sim, process
-        random = Random(process.me.node)
+        random = Random(process.me.node_id)
         clock: Any = SimpleNamespace(now=lambda: sim.now, call_at=sim._schedule)
         membership: Any = SimpleNamespace(ask=partial(sim.do, process))
         kernel = SimpleNamespace(
@@ -91,14 +91,16 @@ class Caller:
         self.reports = FailureReports(cast(Any, kernel))
         self.pools: dict[str, LoadBalancer] = {}
         for number in range(20):
-            pool = self.pools[f"service-{number}"] = LoadBalancer(process.me.node, random)
+            pool = self.pools[f"service-{number}"] = LoadBalancer(process.me.node_id, random)
             pool.on_failing = partial(self.reports.add, f"service-{number}")
             pool.sync([(f"node-{2 * number:03}", False)])
 
     def call(self) -> None:
         """Call the failing instances that this node does not avoid."""
         members = self.process.core.members()
-        self.reports.read([member for member in members if member.node != self.process.me.node])
+        self.reports.read(
+            [member for member in members if member.node_id != self.process.me.node_id]
+        )
         for service, pool in self.pools.items():
             (instance,) = pool.candidates
             is_reported = self.reports.failing(service, [instance.node])

@@ -83,8 +83,8 @@ class Nodes:
         self.cores = [self._core(number, seed) for number in range(count)]
         self._me = [core._state.me for core in self.cores]
         self._index = {me.address: number for number, me in enumerate(self._me)}
-        self._by_node = {me.node: number for number, me in enumerate(self._me)}
-        self._senders = [GossipSender(me.boot, me.address, me.node) for me in self._me]
+        self._by_node = {me.node_id: number for number, me in enumerate(self._me)}
+        self._senders = [GossipSender(me.boot, me.address, me.node_id) for me in self._me]
         self._meet(subjects)
         for number in range(count):
             self._perform(number)
@@ -114,7 +114,7 @@ class Nodes:
             entry.share = 0  # In this digest.
             common.add(entry)
             common.record_bytes += len(me.body)
-        changing = [common.entries[me.node] for me in self._me[:subjects]]
+        changing = [common.entries[me.node_id] for me in self._me[:subjects]]
         for core, me in zip(self.cores, self._me, strict=True):
             table = core._state.table
             table.entries, table.boots = common.entries.copy(), common.boots.copy()
@@ -170,7 +170,7 @@ class Nodes:
         for dial in effects.dials:
             target = self._index[dial.address]
             me = self._me[target]
-            result = DialCompleted(dial.address, me.node, me.boot, "ok")
+            result = DialCompleted(dial.address, me.node_id, me.boot, "ok")
             if target in self.crashed:
                 result = DialCompleted(dial.address, None, None, "refused")
             self._send(number, result, sender, 2 * LATENCY)
@@ -192,7 +192,7 @@ class Nodes:
 
     def spread(self, subject: int, knows: Callable[[MemberEntry], bool]) -> float:
         """Return how long it takes until all other nodes know something about a member [s]."""
-        node, began = self._me[subject].node, self.now
+        node, began = self._me[subject].node_id, self.now
         missing = {
             number: core._state.table.entries[node]
             for number, core in enumerate(self.cores)
@@ -214,7 +214,7 @@ class Nodes:
 
     def full_exchange(self) -> float:
         """Return the bytes per second that the rare exchanges of whole tables add at one node."""
-        core, other = self.cores[0], self._me[-1].node
+        core, other = self.cores[0], self._me[-1].node_id
         core._exchange.push_pull(other, wants=True)
         size = sum(len(encode(message)) for _, message in core.take().streams)
         interval = SETTINGS.full_sync_interval * full_sync_stretch(len(self.cores))
@@ -224,9 +224,9 @@ class Nodes:
 def _replace(table: GossipTable, entry: MemberEntry) -> None:
     """Put an object of its own for one member into the table of a node."""
     entry.states = dict(entry.states)
-    table.entries[entry.node] = table.boots[entry.boot] = entry
-    table._index[entry.name] = {entry.node: entry}
-    table._index[entry.address] = {entry.node: entry}
+    table.entries[entry.node_id] = table.boots[entry.boot] = entry
+    table._index[entry.name] = {entry.node_id: entry}
+    table._index[entry.address] = {entry.node_id: entry}
 
 
 def measure(count: int, *, seed: int = 0) -> Figures:

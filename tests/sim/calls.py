@@ -33,8 +33,8 @@ DIAL_TIMEOUT = SECOND
 class Exchange(Protocol):
     """The other processes, as one process reaches them."""
 
-    def calls_of(self, node: NodeId) -> HeapCalls | None: ...
-    def is_silent_node(self, node: NodeId) -> bool: ...
+    def calls_of(self, node_id: NodeId) -> HeapCalls | None: ...
+    def is_silent_node(self, node_id: NodeId) -> bool: ...
 
 
 class Stream:
@@ -177,33 +177,33 @@ class HeapCalls(CallDriver):
     def is_alive(self) -> bool:
         return self.host.is_running(self._number)
 
-    def _send_frames(self, node: NodeId, frames: Sequence[bytes]) -> int:
-        stream = self._linked.get(node)
+    def _send_frames(self, node_id: NodeId, frames: Sequence[bytes]) -> int:
+        stream = self._linked.get(node_id)
         if stream is not None:
             for frame in frames:
                 stream.send(self, frame)
-        elif node in self._queued:
-            self._queued[node] += frames
+        elif node_id in self._queued:
+            self._queued[node_id] += frames
         else:
-            self._queued[node] = list(frames)
-            self._dial(node)
+            self._queued[node_id] = list(frames)
+            self._dial(node_id)
         return len(frames)
 
-    def _dial(self, node: NodeId) -> None:
-        there = self._exchange.calls_of(node)
+    def _dial(self, node_id: NodeId) -> None:
+        there = self._exchange.calls_of(node_id)
         if there is None:
-            silent = self._exchange.is_silent_node(node)
-            self._fail_dial(node, DIAL_TIMEOUT if silent else MILLISECOND)
+            silent = self._exchange.is_silent_node(node_id)
+            self._fail_dial(node_id, DIAL_TIMEOUT if silent else MILLISECOND)
             return
-        delays = self.host.distance(node)
+        delays = self.host.distance(node_id)
         if delays is None or sum(delays) > DIAL_TIMEOUT or there.gate.paused:
-            self._fail_dial(node, DIAL_TIMEOUT)
+            self._fail_dial(node_id, DIAL_TIMEOUT)
             return
 
         def reached() -> None:
             """Accept in the remote kernel. This side learns of it when the answer arrives."""
             if not there.is_alive():
-                self._fail_dial(node, delays[1])
+                self._fail_dial(node_id, delays[1])
                 return
             stream = self.streams.get(there) or Stream(self, there)
             there.gate(lambda: there._connected(stream))
@@ -213,14 +213,14 @@ class HeapCalls(CallDriver):
             if stream.is_open(self):
                 self._connected(stream)
             else:
-                self._fail_dial(node, MILLISECOND)
+                self._fail_dial(node_id, MILLISECOND)
 
         self._sim.after(delays[0], reached)
 
-    def _fail_dial(self, node: NodeId, delay: int) -> None:
+    def _fail_dial(self, node_id: NodeId, delay: int) -> None:
         def failed() -> None:
-            if self._queued.pop(node, None) is not None:
-                self.dial_failed(node, "the dial has failed")
+            if self._queued.pop(node_id, None) is not None:
+                self.dial_failed(node_id, "the dial has failed")
 
         self._sim.after(delay, lambda: self.gate(failed))
 

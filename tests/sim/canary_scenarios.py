@@ -702,7 +702,7 @@ class _Bridged(_Staged):
         for key in (b"p0", b"a0"):
             owners = _numbers(state.current[place_of(key)[0]])
             for a in owners:
-                members = tuple(m for m in state.members if m.node != node_id(a))
+                members = tuple(m for m in state.members if m.node_id != node_id(a))
                 row = placement_table(members, 3)[place_of(key)[0]]
                 after = _numbers(tuple(members[index].owner for index in row))
                 d = [n for n in after if n not in owners]
@@ -729,7 +729,7 @@ class _Bridged(_Staged):
 
 
 def _numbers(row: ReplicaSet) -> list[int]:
-    return [int(owner.node, 16) for owner in row]
+    return [int(owner.node_id, 16) for owner in row]
 
 
 def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outcome:

@@ -188,7 +188,7 @@ class CoresSimulation(Layer):
         oracle = self._checker.oracle
         members = oracle.configuration.members()
         self._event_checker.final(
-            [session for session, info in oracle.sessions().items() if info.node not in members]
+            [session for session, info in oracle.sessions().items() if info.node_id not in members]
         )
         if self.config.members:
             self._gossip.final(self._gone)
@@ -257,8 +257,8 @@ class CoresSimulation(Layer):
         host.gate(lambda: member.arrived(data, message, sender))
         return True
 
-    def is_up(self, node: NodeId) -> bool:
-        return node in self._number and not self.machines[self._number[node]].gate.dead
+    def is_up(self, node_id: NodeId) -> bool:
+        return node_id in self._number and not self.machines[self._number[node_id]].gate.dead
 
     @property
     def has_faulty_member(self) -> bool:
@@ -269,12 +269,12 @@ class CoresSimulation(Layer):
     def _store_cores(self) -> dict[ReplicaOwner, StoreCore]:
         return {owner: driver.core for owner, driver in self._store_drivers.items()}
 
-    def calls_of(self, node: NodeId) -> HeapCalls | None:
-        calls = self._calls[self._number[node]]
+    def calls_of(self, node_id: NodeId) -> HeapCalls | None:
+        calls = self._calls[self._number[node_id]]
         return calls if calls is not None and calls.is_alive() else None
 
-    def is_silent_node(self, node: NodeId) -> bool:
-        return self.machines[self._number[node]].silent
+    def is_silent_node(self, node_id: NodeId) -> bool:
+        return self.machines[self._number[node_id]].silent
 
     def _views(self, number: int) -> tuple[RingMemberView, ...]:
         """Return the members as node `number` sees them."""
@@ -285,16 +285,16 @@ class CoresSimulation(Layer):
             return ()
         return tuple(
             RingMemberView(
-                m.node,
+                m.node_id,
                 m.boot,
                 m.incarnation,
                 STATES[m.state],
                 m.since,
-                zone=self.config.zone(self._number[m.node]),
+                zone=self.config.zone(self._number[m.node_id]),
                 in_sync_epoch=int.from_bytes(dict(m.states).get(STATE_RING, b"")),
             )
             for m in gossip.gossip.members()
-            if self._number.get(m.node, self.config.nodes) < self.config.nodes
+            if self._number.get(m.node_id, self.config.nodes) < self.config.nodes
         )
 
     def _announce_in_sync(self, host: Host, epoch: int) -> None:
@@ -312,8 +312,10 @@ class CoresSimulation(Layer):
         gossip = None if number is None else self._gossips[number]
         return gossip if gossip is not None and gossip.is_alive() else None
 
-    def gossip_of(self, node: NodeId) -> SimGossipDriver | None:
-        return self.gossip_at(address_of(self._number[node])) if node in self._number else None
+    def gossip_of(self, node_id: NodeId) -> SimGossipDriver | None:
+        return (
+            self.gossip_at(address_of(self._number[node_id])) if node_id in self._number else None
+        )
 
     def is_silent(self, address: Address) -> bool:
         number = self._at.get(address)

@@ -40,7 +40,7 @@ class Group(Protocol):
     """The other members, as one member reaches them."""
 
     def gossip_at(self, address: Address) -> SimGossipDriver | None: ...
-    def gossip_of(self, node: NodeId) -> SimGossipDriver | None: ...
+    def gossip_of(self, node_id: NodeId) -> SimGossipDriver | None: ...
     def is_silent(self, address: Address) -> bool: ...
 
 
@@ -134,25 +134,27 @@ class SimGossipDriver(GossipDriver):
         if there is not None:
             self.host.send(there.host.id, GOSSIP + data)
 
-    def _send_frame(self, node: NodeId, channel: Channel, body: bytes) -> None:
+    def _send_frame(self, node_id: NodeId, channel: Channel, body: bytes) -> None:
         """Send a frame over the link, opening one on demand; lost with the link."""
-        other = self._group.gossip_of(node)
-        delays = self.host.distance(node)
+        other = self._group.gossip_of(node_id)
+        delays = self.host.distance(node_id)
         if other is None or delays is None:
-            if node in self._linked:
-                self.lose_link(self._linked[node], SECOND)
+            if node_id in self._linked:
+                self.lose_link(self._linked[node_id], SECOND)
             return
         self._link(other)
-        arrival = max(self._sim.now + delays[0], self._arrivals.get(node, 0) + 1)
-        self._arrivals[node] = arrival
+        arrival = max(self._sim.now + delays[0], self._arrivals.get(node_id, 0) + 1)
+        self._arrivals[node_id] = arrival
         cluster, sender = self.host.cluster, self.host.id
-        self._sim.at(arrival, lambda: cluster.deliver(node, LINK + body, sender))
+        self._sim.at(arrival, lambda: cluster.deliver(node_id, LINK + body, sender))
 
     def _link(self, other: SimGossipDriver) -> None:
         self._linked[other.host.id] = other
         other._linked[self.host.id] = self
 
-    async def _dial_at(self, address: Address, node: NodeId | None, timeout: float) -> DialResult:
+    async def _dial_at(
+        self, address: Address, node_id: NodeId | None, timeout: float
+    ) -> DialResult:
         there = self._group.gossip_at(address)
         limit = int(timeout * SECOND)
         if there is None and not self._group.is_silent(address):
@@ -162,7 +164,7 @@ class SimGossipDriver(GossipDriver):
         if there is None or delays is None or sum(delays) > limit or there.host.gate.paused:
             await self.host.wait(limit)
             return DialResult("timeout")
-        is_expected = there is not self and node in (None, there.host.id)
+        is_expected = there is not self and node_id in (None, there.host.id)
         if is_expected:
             self._link(there)
         await self.host.wait(sum(delays))

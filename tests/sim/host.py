@@ -41,7 +41,7 @@ class Surroundings(Protocol):
     def deliver_snapshot(
         self, to: NodeId, data: bytes, message: InstallSnapshot, sender: NodeId
     ) -> bool: ...
-    def is_up(self, node: NodeId) -> bool: ...
+    def is_up(self, node_id: NodeId) -> bool: ...
     @property
     def has_faulty_member(self) -> bool: ...
     def restart(self, number: int) -> None: ...
@@ -110,22 +110,22 @@ class Host(SimulatedMachine):
     def note(self, source: str, what: object) -> None:
         self.cluster.note(self, source, what)
 
-    def send(self, node: NodeId, data: bytes) -> bool:
+    def send(self, node_id: NodeId, data: bytes) -> bool:
         """Send one frame; return False if the other node is down."""
         cluster = self.cluster
-        if not cluster.is_up(node):
+        if not cluster.is_up(node_id):
             return False
-        for delay, copy in cluster.network.datagram(self.name, node_name(node), data):
+        for delay, copy in cluster.network.datagram(self.name, node_name(node_id), data):
             if copy is data:
-                self.sim.after(delay, lambda: cluster.deliver(node, data, self.id))
+                self.sim.after(delay, lambda: cluster.deliver(node_id, data, self.id))
             else:
                 self.sim.sometimes("net.checksum")  # A frame with a flipped bit is no frame.
         return True
 
-    def distance(self, node: NodeId) -> tuple[int, int] | None:
+    def distance(self, node_id: NodeId) -> tuple[int, int] | None:
         """Return the latency there and back [ns], or None if the network is cut."""
-        there = self.cluster.network.segment(self.name, node_name(node))
-        back = self.cluster.network.segment(node_name(node), self.name)
+        there = self.cluster.network.segment(self.name, node_name(node_id))
+        back = self.cluster.network.segment(node_name(node_id), self.name)
         return None if there is None or back is None else (there, back)
 
     def trigger(self, point: str) -> None:

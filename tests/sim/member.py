@@ -255,24 +255,24 @@ class Member:
 
     # Network, storage and tasks.
 
-    def _send(self, node: NodeId, channel: Channel, body: bytes) -> bool:
+    def _send(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
         self.host.trigger("sent")
-        return self.host.send(node, RAFT + body)
+        return self.host.send(node_id, RAFT + body)
 
-    async def _send_snapshot(self, node: NodeId, message: InstallSnapshot) -> bool:
+    async def _send_snapshot(self, node_id: NodeId, message: InstallSnapshot) -> bool:
         """Send the data of a snapshot, then the message; return whether they arrived."""
         self.host.trigger("sent")
         try:
             data = await read_snapshot_bytes(self.host.runtime.disk, message.mark)
         except StorageError:
             return False  # A newer snapshot has replaced it.
-        delays = self.host.distance(node)
+        delays = self.host.distance(node_id)
         if delays is None:
             await self.host.wait(TRANSFER_TIMEOUT)
             return False
         there, back = delays
         await self.host.wait(there)
-        arrived = self.host.cluster.deliver_snapshot(node, data, message, self.host.id)
+        arrived = self.host.cluster.deliver_snapshot(node_id, data, message, self.host.id)
         await self.host.wait(back)
         return arrived
 

@@ -205,7 +205,7 @@ class HeapProposer(OwnershipProposer):
 
     def _members(self) -> RingMemberTable:
         inside = self._agent.member.machines.configuration.members()
-        views = (msgspec.structs.replace(v, participate=v.node in inside) for v in self._views())
+        views = (msgspec.structs.replace(v, participate=v.node_id in inside) for v in self._views())
         return RingMemberTable(tuple(views), 0)
 
     async def run(self) -> None:

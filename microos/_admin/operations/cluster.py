@@ -91,7 +91,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
             state=member.state.name.lower(),
             ready=health.phase == "ready" if is_alive and health.since else None,
             seconds=round(max(0.0, now - member.since), 3),
-            last_seen=last_seen.get(member.node),
+            last_seen=last_seen.get(member.node_id),
         )
         rows.append(row)
     return rows

@@ -252,9 +252,9 @@ class StoreSummary(CallRates):
 async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
     """Return the replication state, traffic and buckets of the store."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
-    alive = {member.node for member in cluster.members if cluster.states[member.name] == "alive"}
-    names = {member.node: member.name for member in node.members()}
-    down = {owner.node for owner in node.kv._ring().holdings} - alive
+    alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
+    names = {member.node_id: member.name for member in node.members()}
+    down = {owner.node_id for owner in node.kv._ring().holdings} - alive
     buckets = await node.kv.buckets(timeout=caller.timeout)
     return StoreSummary(
         *rates_of(cluster.traffic.kinds["kv"]),
@@ -296,7 +296,7 @@ async def list_keys(
     from microos.ring.ring import seed_of, slot_of
 
     cluster, ring, page = ClusterView(node), node.kv._ring(), KeyPage(bucket, [])
-    members = {m.node: ReplicaState(m.name, m.state.name.lower()) for m in node.members()}
+    members = {m.node_id: ReplicaState(m.name, m.state.name.lower()) for m in node.members()}
     names = sorted(cluster.statistics.voters, key=lambda name: name != cluster.statistics.leader)
     voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in names]
     async with node.kv.existing_bucket(bucket).scan(prefix, after=after) as items:
@@ -308,6 +308,8 @@ async def list_keys(
             if not node.kv.is_durable(bucket):
                 placement.slot = slot_of(seed_of(bucket), key.encode())
                 owners = ring.current(placement.slot)
-                placement.replicas = [members[each.node] for each in owners if each.node in members]
+                placement.replicas = [
+                    members[each.node_id] for each in owners if each.node_id in members
+                ]
             page.entries.append(placement)
     return page

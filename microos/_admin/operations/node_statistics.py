@@ -46,10 +46,10 @@ class NodeDetail(Struct):
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster, ring = await ClusterView.with_traffic(caller, span), node.kv._ring()
-    zones = {member.node: member.zone for member in ring.members}
+    zones = {member.node_id: member.zone for member in ring.members}
     slots: Counter[str] = Counter()
     for owner, held in ring.holdings.items():
-        slots[owner.node] += len(held)
+        slots[owner.node_id] += len(held)
     machines = node.auth.cluster.machines()
     rights = {machine.node: _rights(machine) for machine in machines}
     revoked = {
@@ -60,21 +60,21 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
         if each.is_revoked
     }
     rows = []
-    for member in (each for each in cluster.members if each.node not in revoked):
+    for member in (each for each in cluster.members if each.node_id not in revoked):
         name, state = member.name, cluster.states[member.name]
         report, cpu = cluster.last_reports.get(name), cluster.traffic.cpu.get(name)
         row = NodeDetail(
             name,
-            member.node,
+            member.node_id,
             str(member.address),
             state,
             since=None if state == "alive" else cluster.since(member),
-            zone=zones.get(member.node, ""),
+            zone=zones.get(member.node_id, ""),
             incarnation=member.incarnation,
             services=[f"{each.service} {each.version}".strip() for each in cluster.served[name]],
             raft_role=_role(cluster, name),
-            slots=slots[member.node],
-            rights=rights.get(member.node, ""),
+            slots=slots[member.node_id],
+            rights=rights.get(member.node_id, ""),
             cpu=cpu[-1] if cpu else None,
         )
         if report is not None:

@@ -85,7 +85,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """
     from microos.ring.epochs import DecommissionReason
 
-    ring, names = node.kv._ring(), {member.node: member.name for member in node.members()}
+    ring, names = node.kv._ring(), {member.node_id: member.name for member in node.members()}
     members = {member.owner: member for member in ring.members}
     first = Counter(row[0] for chain in ring.replica_sets for row in chain[:1])
     proofs = {
@@ -95,7 +95,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     }
 
     def name(owner: ReplicaOwner) -> str:
-        return names.get(owner.node, owner.node)
+        return names.get(owner.node_id, owner.node_id)
 
     return RingStatus(
         epoch=ring.number,
@@ -114,7 +114,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
             for owner, member in members.items()
         ],
         former=[
-            FormerOwner(name(owner), len(held), proofs.get(owner, ""), owner.node)
+            FormerOwner(name(owner), len(held), proofs.get(owner, ""), owner.node_id)
             for owner, held in ring.holdings.items()
             if owner not in members or owner in ring.gone
         ],

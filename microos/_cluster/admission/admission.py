@@ -154,7 +154,7 @@ class Admission:
 
     def _shut_out(self, node_id: NodeId) -> None:
         self._links.close(node_id, "revoked")
-        if any(member.node == node_id for member in self._directory.all()):
+        if any(member.node_id == node_id for member in self._directory.all()):
             self._directory.forget(node_id)
 
     # Requests of operators.
@@ -189,9 +189,9 @@ class Admission:
             UnavailableError: Too few voters would remain.
         """
         present = self.registry.remaining()
-        found = [node for node, member in present.items() if name in (node, member.name)]
+        found = [node_id for node_id, member in present.items() if name in (node_id, member.name)]
         # A machine whose log was damaged has several ids.
-        if len({present[node].key for node in found}) != 1:
+        if len({present[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
                 f"{how_many} called {name!r}; `microos cluster list` shows names and ids",
@@ -227,8 +227,8 @@ class Admission:
             if with_secret:
                 secrets = (self._new_key(), *secrets)[:KEYS_MAX]
             copies = {
-                node: encrypt_for(member.key, key, self._runtime.entropy(32))
-                for node, member in remaining.items()
+                node_id: encrypt_for(member.key, key, self._runtime.entropy(32))
+                for node_id, member in remaining.items()
             }
             number = self.registry.key_number + 1
             joined = encrypt_secrets(secrets, key, self._label, self._runtime.entropy(12))
@@ -352,11 +352,11 @@ class Admission:
         members, limit = self._directory, self._clock.now() - REMOVE_AFTER
         views = members.adverts.group()
         return {
-            member.node
+            member.node_id
             for member in members.all()
             if member.state > MemberState.SUSPECT
             and member.since < limit
-            and (member.node not in views or views[member.node].durable is False)
+            and (member.node_id not in views or views[member.node_id].durable is False)
         }
 
     def _addresses(self) -> list[Address]:

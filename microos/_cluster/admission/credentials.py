@@ -76,7 +76,7 @@ _decode_credentials: Decoder[MemberCredentials] = Decoder(MemberCredentials)
 async def obtain_credentials(
     runtime: Runtime,
     settings: Settings,
-    node: NodeId,
+    node_id: NodeId,
     name: str,
     address: Address,
     *,
@@ -109,7 +109,7 @@ async def obtain_credentials(
 
     # Before the request: without an answer, it is repeated with the same key.
     await write_small(runtime.disk, FILE, encode(saved))
-    me = RegisteredMember(node, name, MemberKey(saved.private).public, address)
+    me = RegisteredMember(node_id, name, MemberKey(saved.private).public, address)
     if settings.join_token is None:
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
         cluster = AdmissionResponse(secrets, 1, runtime.entropy(32), 0, (me,))
@@ -189,12 +189,12 @@ async def request_admission(
     raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")
 
 
-def admission_tls(runtime: Runtime, label: str, node: NodeId, private: bytes) -> TlsSessionFactory:
+def admission_tls(runtime: Runtime, label: str, node_id: NodeId, private: bytes) -> TlsSessionFactory:
     """Return TLS whose certificates prove only the key of their sender."""
     from microos._net.tls import TlsContext  # Loads OpenSSL.
 
     known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()
     keyring = Keyring((known,), label)
     return TlsContext(
-        keyring, label=label, name="", node=node, entropy=runtime.entropy, private=private
+        keyring, label=label, name="", node=node_id, entropy=runtime.entropy, private=private
     )

@@ -90,9 +90,9 @@ class ClusterKeys:
             return "service"
         return ""
 
-    def may_announce(self, node: NodeId, service: str) -> bool:
+    def may_announce(self, node_id: NodeId, service: str) -> bool:
         """Return whether the join token of a member allows it to announce a service."""
-        member = self.members.get(node)
+        member = self.members.get(node_id)
         if member is None:
             return False
         return not member.services or service in member.services
@@ -101,11 +101,11 @@ class ClusterKeys:
         """Return the proof that this node has made an announcement (`gossip/state.py`)."""
         return self.own_key.sign(announcement)
 
-    def is_valid(self, node: NodeId, announcement: bytes, proof: bytes) -> bool:
+    def is_valid(self, node_id: NodeId, announcement: bytes, proof: bytes) -> bool:
         """Return whether a member has made an announcement. Others are counted."""
         from microos._net.certificates import is_signed
 
-        member = self.members.get(node)
+        member = self.members.get(node_id)
         if member is None or member.revoked:
             self._runtime.counters["admission.announced_by_others"] += 1
             return False

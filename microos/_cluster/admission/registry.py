@@ -167,7 +167,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if not outcome.events:
             return outcome
         # End the sessions of revoked members, whose pending commands could still create tokens.
-        revoked = tuple(node for node, member in self.members.items() if member.revoked)
+        revoked = tuple(node_id for node_id, member in self.members.items() if member.revoked)
         return msgspec.structs.replace(outcome, revoked=revoked)
 
     def execute(
@@ -211,10 +211,10 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                 self._rotate(command)
             case RemoveMembers(nodes):
                 remaining = self.remaining()
-                for node in nodes:
-                    if remaining.pop(node, None) is not None:
-                        del self.members[node]
-                        self.copies.pop(node, None)
+                for node_id in nodes:
+                    if remaining.pop(node_id, None) is not None:
+                        del self.members[node_id]
+                        self.copies.pop(node_id, None)
 
     def _join(self, command: RegisterMember, now: int) -> None:
         digest, member = hashlib.sha256(command.secret).digest(), command.member
@@ -263,9 +263,9 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             self._log(about, "revoke machine", name, command.revoked)
         else:
             self._log(about, "replace keys")
-        for node, member in self.members.items():
-            if not (member.revoked or node in remaining):
-                self.members[node] = msgspec.structs.replace(member, revoked=_unix_time(about))
+        for node_id, member in self.members.items():
+            if not (member.revoked or node_id in remaining):
+                self.members[node_id] = msgspec.structs.replace(member, revoked=_unix_time(about))
         self.key_number, self.key_time = command.number, _unix_time(about)
         self.copies, self.secrets = command.copies, command.secrets
 

@@ -38,7 +38,7 @@ async def call_all(
 
     async def ask(member: GossipMember) -> None:
         try:
-            reply = await kernel.calls.attempt(member.node, endpoint, body, deadline)
+            reply = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)
             answers[member.name] = decode(reply.body)
         except MicroosError:
             pass  # It is named in the result.
@@ -46,7 +46,7 @@ async def call_all(
     members = [
         member
         for member in listed_members(kernel.members.all())
-        if member.state is not MemberState.LEFT and (nodes is None or member.node in nodes)
+        if member.state is not MemberState.LEFT and (nodes is None or member.node_id in nodes)
     ]
     async with trio.open_nursery() as nursery:
         for member in members:

@@ -107,7 +107,7 @@ class CallStreams:
 
         return HandlerStreams(results, connect)
 
-    def send_items(self, body: bytes, node: NodeId, later: DeferredResponder) -> bytes | None:
+    def send_items(self, body: bytes, node_id: NodeId, later: DeferredResponder) -> bytes | None:
         """Answer a request for the next items of a stream that this node sends."""
         wanted = items.decode_pull_request(body)
         sender = later.peer.streams.get((wanted.from_caller, wanted.call))
@@ -128,4 +128,4 @@ class CallStreams:
         """Ask the other end of a call for the next items of a stream."""
         body = encode(PullRequest(call, from_caller, position))
         deadline = self._clock.now() + timeout
-        return self._post(peer.node, endpoint, body, deadline, done, peer=peer)
+        return self._post(peer.node_id, endpoint, body, deadline, done, peer=peer)

@@ -142,7 +142,7 @@ class CallDriver:
 
     def post(
         self,
-        node: NodeId,
+        node_id: NodeId,
         endpoint: str,
         body: bytes,
         deadline: float,
@@ -172,9 +172,9 @@ class CallDriver:
             About 3 µs, and 3 µs for the answer.
         """
         if peer is None:
-            peer = self._peers.get(node)
+            peer = self._peers.get(node_id)
             if peer is None:
-                peer = self._peers[node] = CallPeer(node, self._ids, self._arriving)
+                peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
         try:
             id = peer.connection.call(
                 endpoint,
@@ -208,7 +208,7 @@ class CallDriver:
 
     def attempt(
         self,
-        node: NodeId,
+        node_id: NodeId,
         endpoint: str,
         body: bytes,
         deadline: float,
@@ -233,7 +233,7 @@ class CallDriver:
         if streams is not None:
             post = partial(
                 self.post,
-                node,
+                node_id,
                 endpoint,
                 body,
                 deadline,
@@ -248,7 +248,7 @@ class CallDriver:
             return self._streams.attempt(endpoint, streams, post)
         waiter = OutcomeWaiter()
         cancel = self.post(
-            node,
+            node_id,
             endpoint,
             body,
             deadline,
@@ -265,13 +265,13 @@ class CallDriver:
 
     # Links.
 
-    def receive(self, node: NodeId, boot: BootId, bodies: list[bytes]) -> None:
+    def receive(self, node_id: NodeId, boot: BootId, bodies: list[bytes]) -> None:
         """Handle frames that arrived together; send the immediate answers together, too.
 
         Raises:
             RemoteProtocolError: One of them breaks the protocol.
         """
-        peer = self._peer_of(node, boot)
+        peer = self._peer_of(node_id, boot)
         receive, now = peer.connection.receive, self._clock.now()
         try:
             for body in bodies:
@@ -279,20 +279,20 @@ class CallDriver:
         finally:
             self._pump(peer)
 
-    def service_of(self, node: NodeId) -> str:
+    def service_of(self, node_id: NodeId) -> str:
         """Return the first service of a process, known from its link; empty if it has none."""
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         return "" if peer is None else peer.service
 
-    def link_up(self, node: NodeId, boot: BootId, service: str = "") -> None:
-        peer = self._peer_of(node, boot)
+    def link_up(self, node_id: NodeId, boot: BootId, service: str = "") -> None:
+        peer = self._peer_of(node_id, boot)
         peer.linked = True
         peer.service = service
         peer.early.clear()
 
-    def link_lost(self, node: NodeId, boot: BootId) -> None:
+    def link_lost(self, node_id: NodeId, boot: BootId) -> None:
         """Fail calls to that process as uncertain, and cancel the handlers that run for it."""
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is None or peer.boot != boot:
             return
         peer.linked = False
@@ -301,12 +301,12 @@ class CallDriver:
         if self.handlers.draining:
             self.handlers.progressed.set()
 
-    def died(self, node: NodeId) -> None:
+    def died(self, node_id: NodeId) -> None:
         """Fail the calls to a node that gossip has declared dead, as `FailIfPeerDead` says.
 
         The node may only be busy, so its link stays open and the handlers that run for it continue.
         """
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is None or not peer.linked:
             return
         for id, pending in list(peer.waiting.items()):
@@ -317,42 +317,42 @@ class CallDriver:
                 peer.connection.cancel(id)
                 pending.done(
                     UncertainError(
-                        f"{self._name_of(node)} died before it answered; the call may have been "
+                        f"{self._name_of(node_id)} died before it answered; the call may have been "
                         "executed, so repeat it only if it is idempotent",
                         reason="connection_lost",
                     )
                 )
         self._pump(peer)
 
-    def dial_failed(self, node: NodeId, why: str) -> None:
+    def dial_failed(self, node_id: NodeId, why: str) -> None:
         """Fail the calls that waited for a link: they were never sent."""
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is None or peer.linked:
             return
         early, peer.early = peer.early, []
         for frame in early:
-            peer.connection.unsent(frame, self._unreachable(node, why))
+            peer.connection.unsent(frame, self._unreachable(node_id, why))
         self._pump(peer)
 
-    def _unreachable(self, node: NodeId, why: str) -> UnavailableError:
+    def _unreachable(self, node_id: NodeId, why: str) -> UnavailableError:
         return UnavailableError(
-            f"no link to {self._name_of(node)} ({why}); nothing was sent, so call again or another "
+            f"no link to {self._name_of(node_id)} ({why}); nothing was sent, so call again or another "
             "node",
             reason="connection_lost",
         )
 
-    def _peer_of(self, node: NodeId, boot: BootId) -> CallPeer:
+    def _peer_of(self, node_id: NodeId, boot: BootId) -> CallPeer:
         """Return the peer for that process; fail the calls to an earlier process of the node."""
-        peer = self._peers.get(node)
+        peer = self._peers.get(node_id)
         if peer is not None and peer.boot is not None and peer.boot != boot:
             # Forget it first: the callbacks of failed calls may call the node again, and nothing
             # would ever complete or expire a call on a peer that has been replaced.
-            del self._peers[node]
+            del self._peers[node_id]
             peer.connection.end()
             self._pump(peer)
-            peer = self._peers.get(node)
+            peer = self._peers.get(node_id)
         if peer is None:
-            peer = self._peers[node] = CallPeer(node, self._ids, self._arriving)
+            peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
         peer.boot = boot
         return peer
 
@@ -391,13 +391,16 @@ class CallDriver:
         if connection.deadline < self._next:
             self._next = connection.deadline
             self._alarm.moved()
-        if not (peer.linked or peer.waiting or peer.scopes) and self._peers.get(peer.node) is peer:
-            del self._peers[peer.node]
+        if (
+            not (peer.linked or peer.waiting or peer.scopes)
+            and self._peers.get(peer.node_id) is peer
+        ):
+            del self._peers[peer.node_id]
 
     def _resume(self, peer: CallPeer) -> bool:
         """Continue with what waits for the link to drain; return whether anything did."""
         connection = peer.connection
-        if peer.other is None and self._is_backlogged(peer.node, partial(self._pump, peer)):
+        if peer.other is None and self._is_backlogged(peer.node_id, partial(self._pump, peer)):
             return False
         was_blocked = connection.is_blocked
         connection.resume(self._clock.now())
@@ -469,12 +472,12 @@ class CallDriver:
                 other.connection.receive(frame, now)
             self._pump(other)
             return
-        taken = self._send(peer.node, frames)
+        taken = self._send(peer.node_id, frames)
         if not peer.linked:
             peer.early += frames[:taken]
         for frame in frames[taken:]:
             why = "its address is unknown, or a dial has just failed"
-            peer.connection.unsent(frame, self._unreachable(peer.node, why))
+            peer.connection.unsent(frame, self._unreachable(peer.node_id, why))
 
     def _wake(self) -> None:
         """End all calls whose deadline has passed."""
@@ -495,7 +498,7 @@ class CallDriver:
                 peer.deferred[call.id] = call
                 return
             try:
-                body = inline(call.body, peer.node, DeferredResponder(self._pump, peer, call.id))
+                body = inline(call.body, peer.node_id, DeferredResponder(self._pump, peer, call.id))
             except RemoteProtocolError as error:
                 peer.connection.fail(call.id, RejectedError(str(error)), None)
             except MicroosError as error:

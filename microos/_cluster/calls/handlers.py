@@ -112,7 +112,7 @@ class HandlerRunner:
                 IncomingCall(
                     call.endpoint,
                     call.body,
-                    peer.node,
+                    peer.node_id,
                     call.deadline,
                     call.attempt,
                     call.metadata or NO_METADATA,

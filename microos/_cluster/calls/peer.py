@@ -27,8 +27,8 @@ class PendingCall(msgspec.Struct):
 class CallPeer:
     """One node, its connection, and the calls and handlers in flight."""
 
-    def __init__(self, node: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
-        self.node = node
+    def __init__(self, node_id: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
+        self.node_id = node_id
         self.boot: BootId | None = None
         """Its process; None until a link or a frame identifies it."""
         self.service = ""

@@ -43,7 +43,7 @@ class AutopilotDriver:
 
     clock: Clock
     settings: RaftSettings
-    node: NodeId
+    node_id: NodeId
     consensus: RaftDriver
     members: Callable[[], dict[NodeId, MemberHealth]]
 
@@ -91,18 +91,18 @@ class AutopilotDriver:
         configuration, leadership = raft.configuration, raft.leadership
         assert leadership is not None
         progress = {
-            node: ReplicationStatus(
+            node_id: ReplicationStatus(
                 follower.match,
                 now - heard < self.settings.election_timeout_max,
                 heard,
             )
-            for node, follower in leadership.replication.progress.items()
-            if (heard := self.consensus.inbox.last_contact(node)) is not None
+            for node_id, follower in leadership.replication.progress.items()
+            if (heard := self.consensus.inbox.last_contact(node_id)) is not None
         }
         answering = [
-            node
-            for node in configuration.voters
-            if node == self.node or (node in progress and progress[node].recent_active)
+            node_id
+            for node_id in configuration.voters
+            if node_id == self.node_id or (node_id in progress and progress[node_id].recent_active)
         ]
         healthy = 2 * len(answering) > len(configuration.voters)
         if not healthy:
@@ -111,7 +111,7 @@ class AutopilotDriver:
             self._healthy_since = now
         return AutopilotInput(
             now=now,
-            me=self.node,
+            me=self.node_id,
             configuration=configuration,
             members=self.members(),
             progress=progress,

@@ -62,7 +62,7 @@ class CommandGuard:
             raise RejectedError("expected a command of a client, found one of the leader")
         command = decode_command(data)
         session = self._machines.sessions().get(SessionId(command.session))
-        is_foreign = session is not None and session.node != sender
+        is_foreign = session is not None and session.node_id != sender
         if is_foreign or (self._on_foreign is not None and not self._may_propose(data, sender)):
             raise RejectedError("expected a command of the sender's session, found another")
         return command
@@ -77,11 +77,11 @@ class CommandGuard:
         sessions, owners = [SessionId(command.session)], []
         if not command.machine:
             match decode_system_command(command.body):
-                case OpenSession(node=node):
-                    owners.append(node)
+                case OpenSession(node_id=node_id):
+                    owners.append(node_id)
                 case CloseSession(session):
                     sessions.append(session)
         known = self._machines.sessions()
-        owners += [known[session].node for session in sessions if session in known]
+        owners += [known[session].node_id for session in sessions if session in known]
         group = self._machines.configuration.members()
         return all(o == sender or o not in group or self._lacks_log(o) for o in owners)

@@ -77,7 +77,7 @@ class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
 
     _logged_as = ("warning", "snapshot_refused")
 
-    node: NodeId
+    node_id: NodeId
     why: str
 
 
@@ -155,7 +155,7 @@ class RaftDriver:
 
     # Requests.
 
-    def evidence(self, node: NodeId, rank: int) -> None:
+    def evidence(self, node_id: NodeId, rank: int) -> None:
         """Handle proof that the process of `node` has ended: if it led, stand for election.
 
         Args:
@@ -164,11 +164,11 @@ class RaftDriver:
         """
 
         def campaign() -> None:
-            if self.raft.leader in (None, node) and self.storage.status == "ok":
+            if self.raft.leader in (None, node_id) and self.storage.status == "ok":
                 self.raft.campaign(self._clock.now())
                 self._want_turn()
 
-        if self.raft.leader == node:
+        if self.raft.leader == node_id:
             self.raft.forget_leader(self._clock.now())
             self._clock.call_at(self._clock.now() + 0.005 * rank, campaign)
 
@@ -270,8 +270,8 @@ class RaftDriver:
     def announce(self) -> None:
         """Send the commit index to the followers that got no entries with it meanwhile."""
         announcements, self._announcements = self._announcements, {}
-        for node, message in announcements.items():
-            self._dispatch(node, message)
+        for node_id, message in announcements.items():
+            self._dispatch(node_id, message)
 
     # One turn.
 
@@ -295,14 +295,14 @@ class RaftDriver:
     def _perform(self, effects: RaftEffects) -> None:
         if effects.persist is not None:
             self._persist(effects.persist)
-        for node, message in effects.messages:
+        for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
                 # A probe has no commit index. It is sent now, because the leader needs the answer.
                 if effects.committed and message.commit and not message.entries:
-                    self._announcements[node] = message
+                    self._announcements[node_id] = message
                     continue
-                self._announcements.pop(node, None)
-            self._dispatch(node, message)
+                self._announcements.pop(node_id, None)
+            self._dispatch(node_id, message)
         if effects.committed:
             self._apply(effects.committed)
         self.requests.complete_reads(effects)
@@ -324,18 +324,18 @@ class RaftDriver:
             self._check_level()
         self.storage.unwritten.append(persist)
 
-    def _dispatch(self, node: NodeId, message: Message) -> None:
+    def _dispatch(self, node_id: NodeId, message: Message) -> None:
         if isinstance(message, InstallSnapshot):
-            self._nursery.start_soon(self._transfer, node, message)
+            self._nursery.start_soon(self._transfer, node_id, message)
             return
         if message != self._last_sent[0]:  # Followers often get equal messages.
             self._last_sent = message, pack_for_epoch(self._machines.epoch, encode(message))
-        if not self._send(node, Channel.RAFT, self._last_sent[1]):
-            self.inbox.post(PeerUnreachable(node))
+        if not self._send(node_id, Channel.RAFT, self._last_sent[1]):
+            self.inbox.post(PeerUnreachable(node_id))
 
-    async def _transfer(self, node: NodeId, message: InstallSnapshot) -> None:
-        ok = await self._send_snapshot(node, message)
-        self.inbox.post(SnapshotSent(node, ok))
+    async def _transfer(self, node_id: NodeId, message: InstallSnapshot) -> None:
+        ok = await self._send_snapshot(node_id, message)
+        self.inbox.post(SnapshotSent(node_id, ok))
 
     def _apply(self, entries: Sequence[RaftEntry]) -> None:
         for entry in entries:

@@ -215,8 +215,8 @@ class NodeFiles:
 
 
 def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> DirectoryIdentity:
-    node = NodeId(runtime.entropy(16).hex())
-    return DirectoryIdentity(node=node, cluster=cluster, epoch=epoch, label=label)
+    node_id = NodeId(runtime.entropy(16).hex())
+    return DirectoryIdentity(node=node_id, cluster=cluster, epoch=epoch, label=label)
 
 
 async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMachine:

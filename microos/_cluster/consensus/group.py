@@ -90,7 +90,7 @@ class MemberGroup:
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
             settings=settings,
-            node=local.node_id,
+            node_id=local.node_id,
             consensus=self.consensus,
             members=parts.members.adverts.group,
         )

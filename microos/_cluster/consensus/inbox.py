@@ -59,7 +59,7 @@ class RaftInbox:
             message = self._guard.filter_proposal(message, sender)
         if sender not in self._heard:
             group = self._machines.configuration.members()
-            self._heard = {node: at for node, at in self._heard.items() if node in group}
+            self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in group}
         self._heard[sender] = self._clock.now()
         if isinstance(message, InstallSnapshot):
             return  # Accepted only with its data, by `Consensus.arrived`.

@@ -36,17 +36,17 @@ class LeaderWatch:
         group = self._log.group
         if not self._local.settings.raft.evidence or self._members.is_departing:
             return
-        if isinstance(group, MemberGroup) and group.leader == lost.node and not lost.clean:
+        if isinstance(group, MemberGroup) and group.leader == lost.node_id and not lost.clean:
             self._tasks.spawn(lambda: self._redial(group.consensus, lost))
 
     async def _redial(self, consensus: RaftDriver, lost: LinkLost) -> None:
-        address = self._members.gossip.address_of(lost.node)
+        address = self._members.gossip.address_of(lost.node_id)
         if address is None:
             return
-        result = await self._links.dial(address, lost.node, REDIAL_TIMEOUT)
+        result = await self._links.dial(address, lost.node_id, REDIAL_TIMEOUT)
         # A different node at that address proves nothing: addresses get swapped and translated.
-        has_restarted = result.node == lost.node and result.boot != lost.boot
+        has_restarted = result.node_id == lost.node_id and result.boot != lost.boot
         if result.outcome == "refused" or has_restarted:
-            others = [v for v in all_voters(self._log.configuration) if v != lost.node]
+            others = [v for v in all_voters(self._log.configuration) if v != lost.node_id]
             if self._local.node_id in others:
-                consensus.evidence(lost.node, others.index(self._local.node_id))
+                consensus.evidence(lost.node_id, others.index(self._local.node_id))

@@ -247,7 +247,9 @@ class ReplicatedLog:
         if self._local.settings.data_dir is not None:
             return True
         views = self._members.adverts.group()
-        return any(node in views and views[node].durable for node in self.configuration.members())
+        return any(
+            node_id in views and views[node_id].durable for node_id in self.configuration.members()
+        )
 
     def volatile_majority(self) -> list[str]:
         """Return the names of the voters without a data directory, if every quorum needs one.
@@ -265,7 +267,7 @@ class ReplicatedLog:
 
     def staying_voters_have_quorum(self) -> bool:
         """Return whether the log could still commit if every stopping member were gone."""
-        staying = [member.node for member in self._members.staying()]
+        staying = [member.node_id for member in self._members.staying()]
         return (
             bool(self.configuration.voters) and failure_tolerance(self.configuration, staying) >= 0
         )
@@ -282,11 +284,11 @@ class ReplicatedLog:
         if self.group is None:
             return ()
         views, names = self._members.adverts.group(), names_of(self._members.all())
-        alive = [node for node, view in views.items() if view.state == "alive"]
+        alive = [node_id for node_id, view in views.items() if view.state == "alive"]
         return tuple(
-            names.get(node, node)
-            for node in dict.fromkeys((*self.configuration.members(), *alive))
-            if node not in views or views[node].cluster_version < cluster_version
+            names.get(node_id, node_id)
+            for node_id in dict.fromkeys((*self.configuration.members(), *alive))
+            if node_id not in views or views[node_id].cluster_version < cluster_version
         )
 
     def require_cluster_version(self, cluster_version: int, what: str) -> None:

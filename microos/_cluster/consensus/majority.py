@@ -29,8 +29,8 @@ def explain_unavailability(
         group: The members, as the autopilot sees them.
         former: The members known before this node was started.
     """
-    known: dict[NodeId, GossipMember | SavedMember] = {member.node: member for member in former}
-    known |= {member.node: member for member in members}
+    known: dict[NodeId, GossipMember | SavedMember] = {member.node_id: member for member in former}
+    known |= {member.node_id: member for member in members}
     if leader:
         return f"leader {known[leader].name if leader in known else leader} has not answered"
     if not configuration.voters:
@@ -39,32 +39,36 @@ def explain_unavailability(
             "gives the reason"
         )
     voters = all_voters(configuration)
-    alive = [node for node, view in group.items() if view.state in ("alive", "suspect")]
-    able = [node for node in alive if group[node].writable]
+    alive = [node_id for node_id, view in group.items() if view.state in ("alive", "suspect")]
+    able = [node_id for node_id in alive if group[node_id].writable]
     if failure_tolerance(configuration, able) >= 0:
         return f"no majority of the {len(voters)} voters has answered yet"
 
     def listed(nodes: Sequence[NodeId]) -> str:
         texts = []
-        for node in nodes:
-            text = f"{known[node].name} ({known[node].address})" if node in known else node
-            texts.append(f"{text}, whose disk is full" if node in alive else text)
+        for node_id in nodes:
+            text = (
+                f"{known[node_id].name} ({known[node_id].address})" if node_id in known else node_id
+            )
+            texts.append(f"{text}, whose disk is full" if node_id in alive else text)
         return "; ".join(texts)
 
-    missing = [node for node in voters if node not in able]
+    missing = [node_id for node_id in voters if node_id not in able]
     # A process without its data is a new member with the old name.
     names = {member.name for member in members if member.state is MemberState.ALIVE}
     replaced = [
-        node
-        for node in missing
-        if node not in alive and node in known and known[node].name in names
+        node_id
+        for node_id in missing
+        if node_id not in alive and node_id in known and known[node_id].name in names
     ]
     if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
         return (
             f"the majority is lost: {len(replaced)} of {len(voters)} voters have returned without "
             f"their data: {listed(replaced)}. Stop this node and run `microos-node recover`"
         )
-    is_scaled_in = any(node in group and group[node].state == "stopped" for node in missing)
+    is_scaled_in = any(
+        node_id in group and group[node_id].state == "stopped" for node_id in missing
+    )
     return (
         f"no majority: {len(missing)} of {len(voters)} voters are missing: {listed(missing)}. "
         "Start them, or repair the network; if their addresses have changed, name one of them as a "

@@ -153,10 +153,10 @@ class QuorumProbe:
         deadline = self._clock.now() + self._timeout
         pongs: dict[NodeId, QuorumPong] = {}
 
-        async def ping(node: NodeId) -> None:
+        async def ping(node_id: NodeId) -> None:
             with suppress(MicroosError):
-                response = await self._calls.attempt(node, PING, b"", deadline)
-                pongs[node] = _decode_pong(response.body)
+                response = await self._calls.attempt(node_id, PING, b"", deadline)
+                pongs[node_id] = _decode_pong(response.body)
 
         async with trio.open_nursery() as nursery:
             for node in nodes:

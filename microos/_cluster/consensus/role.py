@@ -198,7 +198,7 @@ class RaftRole:
                 continue
             able = self._members.with_log()
             # Prefer a voter, so that a faulty member without a vote can't push others out.
-            able = [node for node in able if node in all_voters(configuration)] or able
+            able = [node_id for node_id in able if node_id in all_voters(configuration)] or able
             if not able:
                 continue
             member, deadline = self._random.choice(able), self._clock.now() + VACANCY_TIMEOUT

@@ -216,7 +216,7 @@ class SessionExpiry:
         gone = tuple(id for id in message.sessions if id not in known)
         # Only the node that has opened a session keeps it alive.
         owner = message.origin or sender
-        own = [id for id in message.sessions if id in known and known[id].node == owner]
+        own = [id for id in message.sessions if id in known and known[id].node_id == owner]
         heard = [id for id in own if id not in self._unsettled]
         renewed = tuple(id for id in heard if known[id].checkpoint is None)
         for id in heard:

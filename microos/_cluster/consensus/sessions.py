@@ -202,7 +202,7 @@ class SessionManager:
         ended: tuple[SessionId, ...] = ()
         if self._runtime.disk.predecessor_ended:
             known = self._machines.sessions().items()
-            earlier = [s for s, i in known if i.node == self._node and i.boot != self._boot]
+            earlier = [s for s, i in known if i.node_id == self._node and i.boot != self._boot]
             ended = tuple(earlier[: limits.SESSION_WINDOW])
         body = encode(OpenSession(ttl, self._node, self._boot, ended))
         answer = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
@@ -348,7 +348,9 @@ class SessionManager:
 
     def _choose_forwarder(self) -> NodeId | None:
         """Return the member whose last forwarded keep-alive succeeded, or else the next in turn."""
-        members = [node for node in self._members.with_log() if node != self._consensus.leader]
+        members = [
+            node_id for node_id in self._members.with_log() if node_id != self._consensus.leader
+        ]
         if self._forwarder in members:
             return self._forwarder
         chosen = self._forwarders.choose(members)

@@ -90,12 +90,14 @@ class EpochMonitor:
             if group.consensus.hears_leader:
                 heard_at = self._clock.now()
             is_silent = self._clock.now() - heard_at >= SILENCE
-            for node in self._finder.in_later_epoch(ours):
-                if not is_silent and node not in all_voters(group.machines.configuration):
+            for node_id in self._finder.in_later_epoch(ours):
+                if not is_silent and node_id not in all_voters(group.machines.configuration):
                     continue
                 try:
                     deadline = self._clock.now() + CONFIRM_TIMEOUT
-                    reply = await self._parts.transport.calls.attempt(node, CONFIRM, b"", deadline)
+                    reply = await self._parts.transport.calls.attempt(
+                        node_id, CONFIRM, b"", deadline
+                    )
                     found = _decode_cluster(reply.body)
                 except MicroosError:
                     continue

@@ -172,14 +172,14 @@ class ClusterFinder:
         """Return the live node at each acceptor's address, and the nodes that may become voters."""
         group = self._members.adverts.group()
         live = {
-            m.address: m.node
+            m.address: m.node_id
             for m in self._members.all()
-            if m.state == MemberState.ALIVE and m.node in group
+            if m.state == MemberState.ALIVE and m.node_id in group
         }
         by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
-        durable = [node for node in live.values() if group[node].durable]
+        durable = [node_id for node_id in live.values() if group[node_id].durable]
         # Only the acceptors learn the first voters, so one of them must be a voter.
-        has_durable_acceptor = any(node in durable for node in by_acceptor.values())
+        has_durable_acceptor = any(node_id in durable for node_id in by_acceptor.values())
         return by_acceptor, durable if has_durable_acceptor else list(live.values())
 
     def _members_changed(self) -> None:
@@ -205,7 +205,7 @@ class ClusterFinder:
             if body is not None and member.state is MemberState.ALIVE:
                 try:
                     found = _decode_cluster(body)
-                    announced[member.node] = InitialCluster(found.id, found.epoch)
+                    announced[member.node_id] = InitialCluster(found.id, found.epoch)
                 except RemoteProtocolError:
                     self._runtime.counters["gossip.malformed_state"] += 1
         return announced

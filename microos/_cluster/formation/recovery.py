@@ -83,15 +83,15 @@ async def recover(
     state, left_out = replay_all(log, machines)
     remembered = await files.remembered()
     members = remembered.members if remembered is not None else ()
-    names = {m.node: m.name for m in members}
+    names = {m.node_id: m.name for m in members}
     names[files.identity.node] = "this node"
     found = RecoveryReport(
         files.identity.cluster.hex(),
         log.epoch,
         log.log.last_term,
         log.log.last_index,
-        tuple(names.get(node, node) for node in voters(state.configuration)),
-        tuple((m.node, m.name) for m in members if m.state is not MemberState.LEFT),
+        tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
+        tuple((m.node_id, m.name) for m in members if m.state is not MemberState.LEFT),
         log.log.last_index - min(log.hard_state.commit, log.log.last_index),
         left_out,
     )

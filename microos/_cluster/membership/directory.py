@@ -75,7 +75,7 @@ class MemberDirectory:
         return [
             m
             for m in self.all()
-            if m.node != self._local.node_id
+            if m.node_id != self._local.node_id
             and (
                 m.state <= MemberState.SUSPECT
                 or (

@@ -86,14 +86,14 @@ class GossipDriver:
         self._nursery: trio.Nursery | None = None
         self._alarm = Alarm(self.runtime.clock, lambda: self.core.deadline, self.turn)
 
-    def address_of(self, node: NodeId) -> Address | None:
-        member = self._by_id.get(node)
+    def address_of(self, node_id: NodeId) -> Address | None:
+        member = self._by_id.get(node_id)
         return member.address if member is not None else None
 
-    def name_of(self, node: NodeId) -> str:
+    def name_of(self, node_id: NodeId) -> str:
         """Return the readable name of a node, or its id if the name is unknown."""
-        member = self._by_id.get(node)
-        return member.name or node if member is not None else node
+        member = self._by_id.get(node_id)
+        return member.name or node_id if member is not None else node_id
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         bound = len(self.members) * (1 + STATE_KINDS)
@@ -168,20 +168,20 @@ class GossipDriver:
         self.runtime.counters[f"datagrams.{what}"] += 1
         self.links.note_foreign(source, what)
 
-    def receive(self, body: bytes, node: NodeId, boot: BootId, address: Address) -> None:
+    def receive(self, body: bytes, node_id: NodeId, boot: BootId, address: Address) -> None:
         """Handle one gossip frame from a link.
 
         Raises:
             RemoteProtocolError: The frame breaks the protocol.
         """
         message = decode_link(body)
-        self.core.receive(message, GossipSender(boot, address, node), self._clock.now())
+        self.core.receive(message, GossipSender(boot, address, node_id), self._clock.now())
         self.turn()
 
-    def link_lost(self, node: NodeId, boot: BootId, clean: bool) -> None:
-        address = self.address_of(node) or Address("", 0)
-        lost = LinkClosed(node, boot, clean)
-        self.core.receive(lost, GossipSender(boot, address, node), self._clock.now())
+    def link_lost(self, node_id: NodeId, boot: BootId, clean: bool) -> None:
+        address = self.address_of(node_id) or Address("", 0)
+        lost = LinkClosed(node_id, boot, clean)
+        self.core.receive(lost, GossipSender(boot, address, node_id), self._clock.now())
         self.turn()
 
     def ask(self, request: Callable[[Gossip, float], None]) -> None:
@@ -202,8 +202,8 @@ class GossipDriver:
         self._publish()
         for address, payload in effects.datagrams:
             self._send(payload, address)
-        for node, message in effects.streams:
-            self.links.send(node, Channel.GOSSIP, encode(message))
+        for node_id, message in effects.streams:
+            self.links.send(node_id, Channel.GOSSIP, encode(message))
         for dial in effects.dials:
             self._nursery.start_soon(self._dial, dial)
         for note in effects.notes:
@@ -224,7 +224,7 @@ class GossipDriver:
                 return
             self._next_change = now + CHANGE_INTERVAL
         self.members = members
-        self._by_id = {member.node: member for member in members}
+        self._by_id = {member.node_id: member for member in members}
         self.on_change()
 
     def _publish_later(self) -> None:
@@ -232,9 +232,9 @@ class GossipDriver:
         self.turn()
 
     async def _dial(self, dial: DialRequest) -> None:
-        result = await self.links.dial(dial.address, dial.node, dial.timeout)
-        dialled = DialCompleted(dial.address, result.node, result.boot, result.outcome)
-        sender = GossipSender(result.boot or BootId(0), dial.address, result.node)
+        result = await self.links.dial(dial.address, dial.node_id, dial.timeout)
+        dialled = DialCompleted(dial.address, result.node_id, result.boot, result.outcome)
+        sender = GossipSender(result.boot or BootId(0), dial.address, result.node_id)
         self.core.receive(dialled, sender, self._clock.now())
         self.turn()
 

@@ -72,7 +72,7 @@ class RingOwnership:
     def report(self, report: InSyncReport) -> None:
         """Tell the leader which replicas on this node are in sync."""
         leader = self._log.leader
-        if leader == self.owner.node:
+        if leader == self.owner.node_id:
             self.proposer.report(report)
         elif leader is not None:
             # Reports are repeated, so the outcome doesn't matter.
@@ -104,6 +104,6 @@ class RingOwnership:
         It can be lower if the member file was lost. After a restart of all nodes, gossip has
         forgotten the old one, and the ring would reject this process as outdated forever.
         """
-        incarnation, boot = self.machine.state.newest.get(self.owner.node, (0, self.owner.boot))
+        incarnation, boot = self.machine.state.newest.get(self.owner.node_id, (0, self.owner.boot))
         if boot != self.owner.boot:
             self._members.gossip.ask(lambda gossip, now: gossip.supersede(incarnation, now))

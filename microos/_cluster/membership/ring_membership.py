@@ -150,17 +150,19 @@ class RingMembership:
             and _may_hold_log(member)
             and self._advert(member).has_log
         ]
-        ready = [member.node for member in able if health_of(member).phase == "ready"]
-        return ready or [member.node for member in able]
+        ready = [member.node_id for member in able if health_of(member).phase == "ready"]
+        return ready or [member.node_id for member in able]
 
-    def lacks_log(self, node: NodeId) -> bool:
+    def lacks_log(self, node_id: NodeId) -> bool:
         """Return whether a member announces that it has no copy of the log. Cost: O(members)."""
-        return any(m.node == node and not self._advert(m).has_log for m in self._membership.members)
+        return any(
+            m.node_id == node_id and not self._advert(m).has_log for m in self._membership.members
+        )
 
     def group(self) -> dict[NodeId, MemberHealth]:
         """Return all members as the choice of voters sees them. Cost: O(members)."""
         return {
-            member.node: self._group_view(member)
+            member.node_id: self._group_view(member)
             for member in self._membership.members
             if _may_hold_log(member)
         }
@@ -170,7 +172,7 @@ class RingMembership:
         departure = advert.departure
         # A node that gives up its vote announces that, and waits, before it leaves gossip.
         has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
-        has_left = departure == "leave" or self._is_revoked(member.node)
+        has_left = departure == "leave" or self._is_revoked(member.node_id)
         return MemberHealth(
             "left" if has_left else "stopped" if has_stopped else STATES[member.state],
             member.since,
@@ -179,7 +181,7 @@ class RingMembership:
             member.address.host,
             advert.writable,
             advert.cluster_version,
-            self._membership.links.is_linked(member.node),
+            self._membership.links.is_linked(member.node_id),
             health_of(member).phase == "draining",
         )
 
@@ -209,7 +211,7 @@ class RingMembership:
             )
             views.append(
                 RingMemberView(
-                    member.node,
+                    member.node_id,
                     member.boot,
                     member.incarnation,
                     "left" if is_replaced else STATES[member.state],

@@ -162,7 +162,7 @@ class OwnershipProposer:
             RemoteProtocolError: The body is not a report.
         """
         report = decode_report(body)
-        if report.owner.node == sender:
+        if report.owner.node_id == sender:
             self.report(report)
         return b"\xc0"
 

@@ -73,13 +73,15 @@ class VoteHandover:
         members = self._log.configuration.members()
         staying, leader = self._staying(), self._log.leader
         asked = [n for n in members if n == leader or (n in staying and self._is_needed())]
-        self._pongs = await self._probe.ping([node for node in asked if node != self._node])
-        for node, pong in self._pongs.items():
+        self._pongs = await self._probe.ping(
+            [node_id for node_id in asked if node_id != self._node]
+        )
+        for node_id, pong in self._pongs.items():
             progress = min(pong.progress, (self._applied, 0))
             if pong.is_departing:
-                self._departed.add(node)
-            elif progress > self._caught_up.get(node, (-1, 0)):
-                self._caught_up[node], self._advanced_at = progress, self._clock.now()
+                self._departed.add(node_id)
+            elif progress > self._caught_up.get(node_id, (-1, 0)):
+                self._caught_up[node_id], self._advanced_at = progress, self._clock.now()
         if self._is_replaceable():
             self._led_at = self._clock.now()
         return self._is_complete()
@@ -119,8 +121,8 @@ class VoteHandover:
             return False
         # Only a node with a data directory may replace a voter that returns with its own.
         spares = sum(
-            member.durable is not False and not is_voter(configuration, node)
-            for node, member in staying.items()
+            member.durable is not False and not is_voter(configuration, node_id)
+            for node_id, member in staying.items()
         )
         return not spares or failure_tolerance(configuration, staying) + spares < 0
 
@@ -136,28 +138,34 @@ class VoteHandover:
 
     def warning(self) -> MajorityStopped | None:
         """Return a warning if this node leaves running nodes behind without a majority."""
-        running = [node for node, pong in self._pongs.items() if not pong.is_stopping]
+        running = [node_id for node_id, pong in self._pongs.items() if not pong.is_stopping]
         configuration = self._log.configuration
         if not running or not self._is_needed() or self._has_majority():
             return None
         names = names_of(self._members.all())
-        stopped = [names.get(node, node) for node in voters(configuration) if node not in running]
-        return MajorityStopped(tuple(stopped), tuple(names.get(node, node) for node in running))
+        stopped = [
+            names.get(node_id, node_id)
+            for node_id in voters(configuration)
+            if node_id not in running
+        ]
+        return MajorityStopped(
+            tuple(stopped), tuple(names.get(node_id, node_id) for node_id in running)
+        )
 
     def _staying(self) -> Mapping[NodeId, MemberHealth]:
         """Return the running nodes that haven't announced their departure from the group."""
         views = self._members.adverts.group()
         return {
-            member.node: view
+            member.node_id: view
             for member in self._members.possibly_running()
-            if (view := views.get(member.node)) is not None
+            if (view := views.get(member.node_id)) is not None
             and view.state not in ("left", "stopped")
-            and member.node not in self._departed
+            and member.node_id not in self._departed
         }
 
     def _has_majority(self) -> bool:
         """Return whether a majority of the voters has confirmed that it isn't departing."""
-        confirmed = [node for node, pong in self._pongs.items() if not pong.is_departing]
+        confirmed = [node_id for node_id, pong in self._pongs.items() if not pong.is_departing]
         configuration = self._log.configuration
         return bool(configuration.voters) and failure_tolerance(configuration, confirmed) >= 0
 
@@ -168,13 +176,15 @@ class VoteHandover:
         directory.
         """
         views = self._members.adverts.group()
-        ended = {m.node for m in self._members.all() if m.is_refused}
+        ended = {m.node_id for m in self._members.all() if m.is_refused}
         return any(
-            views[node].state == "dead"
-            and node not in self._departed
+            views[node_id].state == "dead"
+            and node_id not in self._departed
             and not (
-                self._settings.raft.evidence and node in ended and views[node].durable is False
+                self._settings.raft.evidence
+                and node_id in ended
+                and views[node_id].durable is False
             )
-            for node in self._log.configuration.members()
-            if node in views
+            for node_id in self._log.configuration.members()
+            if node_id in views
         )

@@ -195,7 +195,7 @@ class DirectorySharing:
         with suppress(OSError):
             while own.readiness.is_ready and clock.now() < deadline:
                 able = [
-                    v.node
+                    v.node_id
                     for v in own.members.adverts.views()
                     if v.state == "alive" and v.participate
                 ]
@@ -212,14 +212,16 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     """
     if not member.readiness.is_ready:
         return False
-    state = next((each.state for each in member.members.all() if each.node == node_id), None)
+    state = next((each.state for each in member.members.all() if each.node_id == node_id), None)
     if state is MemberState.ALIVE:
         return False  # Gossip hasn't noticed yet, or this directory is a copy.
     if state in (MemberState.SUSPECT, MemberState.DEAD):
         member.members.forget(node_id)
         return False
     ring = member.ring.current()[1]
-    owners = tuple(each for each in ring.owners() if each.node == node_id and each not in ring.gone)
+    owners = tuple(
+        each for each in ring.owners() if each.node_id == node_id and each not in ring.gone
+    )
     if owners and state is None:  # After a full stop, gossip has never heard of the worker.
         with suppress(MicroosError):
             await member.log.execute(

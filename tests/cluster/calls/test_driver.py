@@ -58,7 +58,7 @@ class Side:
             self.raised += 1
             raise Bug
 
-    def _send(self, node: NodeId, frames: Sequence[bytes]) -> int:
+    def _send(self, node_id: NodeId, frames: Sequence[bytes]) -> int:
         self.trip()
         bodies = list(frames)
         receive = self.other.calls.receive
@@ -196,7 +196,7 @@ async def test_a_node_that_leaves_answers_calls_that_have_just_arrived(
     a, b = (Side(name, random.Random(0), 0.0) for name in ("a", "b"))
     a.other, b.other = b, a
 
-    def deliver(node: NodeId, frames: Sequence[bytes]) -> int:
+    def deliver(node_id: NodeId, frames: Sequence[bytes]) -> int:
         b.calls.receive(a.node, BootId(1), list(frames))
         return len(frames)
 

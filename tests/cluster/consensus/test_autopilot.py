@@ -50,8 +50,8 @@ class Group:
     def transfer(self, to: NodeId) -> None:
         self.transfers.append(to)
 
-    def last_contact(self, node: NodeId) -> float | None:
-        return self.silent.get(node, trio.current_time())
+    def last_contact(self, node_id: NodeId) -> float | None:
+        return self.silent.get(node_id, trio.current_time())
 
     @property
     def raft(self) -> SimpleNamespace:
@@ -75,7 +75,7 @@ def autopilot(group: Group, members: dict[NodeId, MemberHealth]) -> AutopilotDri
     return AutopilotDriver(
         clock=SystemClock(),
         settings=RAFT,
-        node=A,
+        node_id=A,
         consensus=cast(RaftDriver, group),
         members=lambda: members,
     )

@@ -21,10 +21,10 @@ def test_the_next_command_brings_followers_the_commit_index(
     without_entries: list[NodeId] = []
     dispatch = RaftDriver._dispatch
 
-    def record(self: RaftDriver, node: NodeId, message: Message) -> None:
+    def record(self: RaftDriver, node_id: NodeId, message: Message) -> None:
         if isinstance(message, AppendRequest) and not message.entries:
-            without_entries.append(node)
-        dispatch(self, node, message)
+            without_entries.append(node_id)
+        dispatch(self, node_id, message)
 
     monkeypatch.setattr(RaftDriver, "_dispatch", record)
 

@@ -49,8 +49,8 @@ class Wire:
         self.follower = self._end(FOLLOWER, LEADER)
 
     def _end(self, me: NodeId, other: NodeId) -> SnapshotTransfers:
-        def send(node: NodeId, channel: Channel, body: bytes) -> bool:
-            assert (node, channel) == (other, Channel.SNAPSHOT)
+        def send(node_id: NodeId, channel: Channel, body: bytes) -> bool:
+            assert (node_id, channel) == (other, Channel.SNAPSHOT)
             assert len(body) <= BODY_MAX[Channel.SNAPSHOT]
             self.bodies.append(body)
             if not self.lose(len(self.bodies), body):

@@ -58,11 +58,11 @@ class Acceptors:
         def seen() -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
             return dict(zip(ADDRESSES, NODES, strict=True)), NODES
 
-        def send(node: NodeId, channel: Channel, body: bytes) -> bool:
+        def send(node_id: NodeId, channel: Channel, body: bytes) -> bool:
             assert channel is Channel.BOOTSTRAP
             self.said += 1
             if self.chance.random() >= self.loss:
-                self.bootstrappers[NODES.index(node)].receive(body, ADDRESSES[number])
+                self.bootstrappers[NODES.index(node_id)].receive(body, ADDRESSES[number])
             return True
 
         return Bootstrapper(
@@ -124,7 +124,7 @@ async def test_an_acceptor_answers_only_after_its_promise_is_on_disk(
         if hangs and operation == "syncdir":
             await trio.sleep_forever()
 
-    def send(node: NodeId, channel: Channel, body: bytes) -> bool:
+    def send(node_id: NodeId, channel: Channel, body: bytes) -> bool:
         answers.append(body)
         return True
 

@@ -124,7 +124,7 @@ def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
         cluster.crash(2)
         await cluster.wait_until(lambda: cluster[0].statistics().members_dead == 1, 30.0)
         [dead] = [m for m in listed_members(cluster[0].members()) if m.state is MemberState.DEAD]
-        assert dead.node == last
+        assert dead.node_id == last
 
     run_cluster(scenario, 3, seed=6)
 

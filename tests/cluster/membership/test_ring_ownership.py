@@ -214,7 +214,7 @@ class Group:
         return OwnershipMachine.unwrap(self.log.apply(encode(command)))
 
     def members(self) -> str:
-        return "".join(member.node for member in self.machine.state.members)
+        return "".join(member.node_id for member in self.machine.state.members)
 
     def report_all(self) -> None:
         for name in self.views:

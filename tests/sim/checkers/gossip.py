@@ -37,7 +37,7 @@ class GossipChecker:
         """Check a note of the process `name`."""
         if isinstance(note, MemberDied) and self.settled_ns is not None:
             for gossip in self._gossips():
-                running = gossip.host.id == note.node and gossip.boot == note.boot
+                running = gossip.host.id == note.node_id and gossip.boot == note.boot
                 if running and self._sim.now >= self.settled_ns:
                     self._fail(
                         "accuracy", f"{name} declares {gossip.host.name} dead, which runs: {note}"
@@ -47,7 +47,7 @@ class GossipChecker:
         """Check that no incarnation in any member table has decreased."""
         for gossip in self._gossips():
             for member in gossip.gossip.members():
-                key = (gossip.host.id, gossip.host.boot, member.node)
+                key = (gossip.host.id, gossip.host.boot, member.node_id)
                 before = self._known.get(key, 0)
                 if member.incarnation < before:
                     self._fail("incarnation_fell", f"{gossip.host.name}: {before}, now {member}")
@@ -63,7 +63,7 @@ class GossipChecker:
         running = {r.host.id: (r.boot, _record(r), MemberState.ALIVE) for r in gossips}
         for gossip in gossips:
             gossip.gossip.check()
-            seen = {m.node: m for m in gossip.gossip.members()}
+            seen = {m.node_id: m for m in gossip.gossip.members()}
             for node in gone:
                 if node in seen and seen[node].state in (MemberState.ALIVE, MemberState.SUSPECT):
                     detail = f"{gossip.host.name} has {seen[node]}"
@@ -78,4 +78,4 @@ class GossipChecker:
 
 
 def _record(gossip: SimGossipDriver) -> bytes:
-    return next(m.record for m in gossip.gossip.members() if m.node == gossip.host.id)
+    return next(m.record for m in gossip.gossip.members() if m.node_id == gossip.host.id)

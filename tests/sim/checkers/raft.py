@@ -261,8 +261,8 @@ class RaftChecker(LogChecker):
             if voters and 2 * len(holders) <= len(voters):
                 self._fail("durability", f"{index} is committed, durable at {holders} only")
 
-    def _holds(self, node: NodeId, index: Index, term: Term | None) -> bool:
-        durable = self._durable.get(node)
+    def _holds(self, node_id: NodeId, index: Index, term: Term | None) -> bool:
+        durable = self._durable.get(node_id)
         if durable is None:
             return False
         return index <= durable.offset or durable.term(index) == term
