@@ -87,7 +87,7 @@ class PeakEwma(AtRandom):
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
         pair = self._random.sample(candidates, min(2, len(candidates)))
-        return min(pair, key=lambda c: self._cost(c.node, now) * (c.in_flight + 1))
+        return min(pair, key=lambda c: self._cost(c.node_id, now) * (c.in_flight + 1))
 
     def _cost(self, node: str, now: float) -> float:
         cost, at = self._costs.get(node, (0.0, now))
@@ -118,7 +118,7 @@ class Compared(Model):
         super()._over(request)
         pick = self.picks.get(request.attempt._endpoint)
         if pick is not None:
-            pick.ended(request.attempt.node, self.now - request.began, self.now)
+            pick.ended(request.attempt.node_id, self.now - request.began, self.now)
 
 
 class Figures(msgspec.Struct, frozen=True):

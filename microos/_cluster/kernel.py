@@ -28,12 +28,12 @@ from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
+from microos._cluster.diagnostics import NodeOpened
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.ring import RingOwnership
-from microos._cluster.notes import NodeOpened
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.reencryption import Reencryption
 from microos._cluster.shutdown.sequence import ShutdownSequence
@@ -47,10 +47,10 @@ from microos._cluster.statistics import (
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
-from microos._net.notes import LinkLost
+from microos._net.diagnostics import LinkLost
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
-from microos.raft.notes import BecameLeader
+from microos.raft.diagnostics import BecameLeader
 from microos.raft.sessions import CLUSTER_VERSION
 
 
@@ -61,7 +61,7 @@ class Kernel:
         self.local = local
         self.runtime = runtime = local.runtime
         self.settings = local.settings
-        self.node = local.node_id
+        self.node_id = local.node_id
         self.name = local.name
         self.tasks = tasks = NodeTasks(runtime)
         self.telemetry = telemetry = NodeTelemetry(local, tasks)
@@ -115,7 +115,7 @@ class Kernel:
         self.tasks.attach(nursery)
         log = local.recovered_log
         recovered = await self._role.replay(log) if log is not None else None
-        self.telemetry.note("node", NodeOpened(self.node, self.name, str(local.address)))
+        self.telemetry.note("node", NodeOpened(self.node_id, self.name, str(local.address)))
         members.adverts.begin()
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)
@@ -150,7 +150,7 @@ class Kernel:
         names = {former.node_id: former.name for former in self.members.former} | names_of(members)
         status = group.status() if group is not None else RaftStatus("", 0, 0, 0, 0)
         return NodeStatistics(
-            node=self.node,
+            node=self.node_id,
             name=self.name,
             address=str(self.local.address),
             cluster=self.local.cluster_id.hex(),

@@ -16,10 +16,10 @@ from microos._base.clock import next_second
 from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.diagnostics import AwaitingData, DiskFull, DiskWritable, NodeNotReady
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.notes import AwaitingData, DiskFull, DiskWritable, NodeNotReady
 from microos._cluster.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from traceback import format_exception
 from typing import Any, TypeVar
 
+from microos._cluster.diagnostics import InternalError
 from microos._cluster.local_node import LocalNode
-from microos._cluster.notes import InternalError
 from microos._cluster.statistics import QueueStatistics
 from microos._cluster.tasks import NodeTasks
 from microos._telemetry.metric_registry import Registry

@@ -15,14 +15,12 @@ from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.calls.driver import CallDriver
+from microos._cluster.diagnostics import OtherClusterRejected
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import GossipDriver
-from microos._cluster.notes import OtherClusterRejected
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
-from microos._net.handshake import Hello
-from microos._net.links import LinkManager
-from microos._net.notes import (
+from microos._net.diagnostics import (
     DialFailed,
     DuplicateNodeId,
     ForeignTraffic,
@@ -30,12 +28,14 @@ from microos._net.notes import (
     LinkNote,
     LinkUp,
 )
+from microos._net.handshake import Hello
+from microos._net.links import LinkManager
 from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import Channel
 from microos.errors import StorageError
 from microos.gossip.core import Gossip
+from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
-from microos.gossip.notes import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 
 COPY_EXIT_DELAY = 0.2
 """Seconds that a duplicate process keeps running, so that the original receives its `Hello`."""
@@ -153,7 +153,7 @@ class NodeTransport:
     def _hello(self) -> Hello:
         local = self._local
         return Hello(
-            node=local.node_id,
+            node_id=local.node_id,
             boot=local.boot,
             name=local.name,
             address=local.address,

@@ -60,7 +60,7 @@ _Reason = Annotated[str, msgspec.Meta(pattern="^[a-z_]{1,32}$")]
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """Introduces a node. The first frame in each direction."""
 
-    node: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_TEXT)]
+    node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_TEXT)]
     boot: Annotated[BootId, msgspec.Meta(ge=1)]
     name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     address: Address
@@ -84,7 +84,7 @@ class UseLink(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
     """A member, as the cluster has registered it."""
 
-    node: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=32)]
+    node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=32)]
     name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     key: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
     """Its `MemberKey.public`."""
@@ -195,7 +195,7 @@ class HandshakeConnection:
         """
         sealed = await start_tls(self.stream, session, clock, received)
         self.stream = sealed
-        self.certified_node, self.certified_service = sealed.node, sealed.service
+        self.certified_node, self.certified_service = sealed.node_id, sealed.service
         self.certified_key = sealed.key
 
     async def message(self) -> LinkMessage:

@@ -91,7 +91,7 @@ class PeerLink:
     ) -> None:
         self.connection = connection
         self.stream = connection.stream
-        self.node = hello.node
+        self.node_id = hello.node_id
         self.boot = hello.boot
         self.address = hello.address
         self.inbound = inbound

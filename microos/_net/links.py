@@ -28,6 +28,16 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._net import wire
+from microos._net.diagnostics import (
+    DialFailed,
+    DialResult,
+    DuplicateNodeId,
+    FilesExhausted,
+    ForeignTraffic,
+    LinkLost,
+    LinkNote,
+    LinkUp,
+)
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
@@ -41,16 +51,6 @@ from microos._net.handshake import (
 )
 from microos._net.link import PeerLink
 from microos._net.network import LOCAL, ByteStream, Network, StreamListener
-from microos._net.notes import (
-    DialFailed,
-    DialResult,
-    DuplicateNodeId,
-    FilesExhausted,
-    ForeignTraffic,
-    LinkLost,
-    LinkNote,
-    LinkUp,
-)
 from microos._net.outbox import FrameQueue
 from microos._net.peer import Peer
 from microos._net.tls_stream import TlsError, TlsSessionFactory
@@ -448,7 +448,7 @@ class LinkManager:
 
     def _start_dial(self, node_id: NodeId) -> Peer | None:
         """Start to dial a node; return None if it cannot be dialled now."""
-        assert node_id != self.me().node, "a node does not link to itself"
+        assert node_id != self.me().node_id, "a node does not link to itself"
         address = self.address_of(node_id)
         if address is None or self._nursery is None or self._leaving:
             return None
@@ -523,9 +523,9 @@ class LinkManager:
         """Turn a connection that we dialled into the link, or close it with Bye."""
         outcome, bye_reason = "ok", ""
         objection = self._objection(hello, connection)
-        if not objection and node_id is not None and hello.node != node_id:
+        if not objection and node_id is not None and hello.node_id != node_id:
             objection = "other"
-        peer = self._peers.get(hello.node)
+        peer = self._peers.get(hello.node_id)
         if objection:
             outcome, bye_reason = f"rejected:{objection}", objection
         elif self._leaving or self._nursery is None:
@@ -542,7 +542,7 @@ class LinkManager:
             link = self._link(connection, hello, inbound=False)
             link.send_control(link_frame(UseLink()))
             self._nursery.start_soon(self._serve, link)
-        return DialResult(outcome, hello.node, hello.boot)
+        return DialResult(outcome, hello.node_id, hello.boot)
 
     async def _close_dialled(self, connection: HandshakeConnection, reply: bytes) -> None:
         try:
@@ -561,12 +561,12 @@ class LinkManager:
             self._foreign(connection.stream.peer, "wrong_cluster")
             objection = "cluster"
         elif connection.certified_node is not None and (
-            connection.certified_node != hello.node
+            connection.certified_node != hello.node_id
             or hello.service not in ("", connection.certified_service)
         ):
             self._foreign(connection.stream.peer, "unauthenticated")
             objection = "identity"
-        elif hello.node == me.node:
+        elif hello.node_id == me.node_id:
             objection = "self"
             if hello.boot != me.boot:
                 # The other process measured its age earlier. So at most one finds the other older.
@@ -599,21 +599,21 @@ class LinkManager:
             on_silent=self._cross_check,
         )
         self._live[link] = None
-        peer = self._peer(hello.node)
+        peer = self._peer(hello.node_id)
         is_first = peer.link is None
         ended = peer.add_link(link)
         if ended is not None:
             self.counters["links.lost"] += 1
-            self.on_note(LinkLost(ended.node, ended.boot, clean=False))
+            self.on_note(LinkLost(ended.node_id, ended.boot, clean=False))
         if is_first or ended is not None:
-            self.on_note(LinkUp(link.node, link.boot, link.address, inbound, hello.service))
+            self.on_note(LinkUp(link.node_id, link.boot, link.address, inbound, hello.service))
         return link
 
     def _cross_check(self, link: PeerLink) -> None:
         """Dial the peer of a silent link, to tell a broken connection from a busy process."""
         if self._nursery is not None:
-            address = self.address_of(link.node) or link.address
-            self._nursery.start_soon(self.dial, address, link.node, DIAL_TIMEOUT)
+            address = self.address_of(link.node_id) or link.address
+            self._nursery.start_soon(self.dial, address, link.node_id, DIAL_TIMEOUT)
 
     async def _serve(self, link: PeerLink) -> None:
         """Read and write a link until it ends."""
@@ -655,10 +655,10 @@ class LinkManager:
         """
         if channel is Channel.CONTROL:
             raise RemoteProtocolError("expected no frame on channel CONTROL on a link, found one")
-        peer = self._peers.get(link.node)
+        peer = self._peers.get(link.node_id)
         if peer is not None:
             peer.reset_backoff()
-        self.on_frame(channel, link.node, link.boot, body)
+        self.on_frame(channel, link.node_id, link.boot, body)
 
     def _calls(self, link: PeerLink, bodies: list[bytes]) -> None:
         """Deliver frames of calls.
@@ -666,10 +666,10 @@ class LinkManager:
         Raises:
             RemoteProtocolError: A frame violates the protocol.
         """
-        peer = self._peers.get(link.node)
+        peer = self._peers.get(link.node_id)
         if peer is not None:
             peer.reset_backoff()
-        self.on_calls(link.node, link.boot, bodies)
+        self.on_calls(link.node_id, link.boot, bodies)
 
     def _malformed(self, link: PeerLink) -> None:
         self._foreign(link.stream.peer, "malformed")
@@ -677,7 +677,7 @@ class LinkManager:
 
     def _link_ended(self, link: PeerLink) -> None:
         """Remove an ended link from its peer."""
-        peer = self._peers.get(link.node)
+        peer = self._peers.get(link.node_id)
         if peer is None or not peer.remove_link(link):
             return
         if link.frames_in == 0 and not link.inbound:
@@ -685,7 +685,7 @@ class LinkManager:
             peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += not link.is_clean
         self._drop_outbox(peer)
-        self.on_note(LinkLost(link.node, link.boot, link.is_clean))
+        self.on_note(LinkLost(link.node_id, link.boot, link.is_clean))
 
     def _peer(self, node_id: NodeId) -> Peer:
         peer = self._peers.get(node_id)

@@ -135,10 +135,10 @@ class Peer:
         assert self.link is not None or self.is_dialling or len(self.outbox) == 0
         assert self.link is not None or self.spare is None
         if self.link is not None:
-            assert self.link.node == self.node_id
+            assert self.link.node_id == self.node_id
             assert self.link.outbox is self.outbox
         if self.link is not None and self.spare is not None:
             assert self.spare.outbox is None
-            assert self.spare.node == self.node_id
+            assert self.spare.node_id == self.node_id
             assert self.spare.boot == self.link.boot
             assert self.spare.inbound != self.link.inbound

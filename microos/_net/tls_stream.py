@@ -94,7 +94,7 @@ class TlsStream:
 
     def __init__(self, stream: ByteStream, session: TlsSession, clock: Clock) -> None:
         self.peer = stream.peer
-        self.node = session.peer
+        self.node_id = session.peer
         """The node id in the peer's certificate; "" for a command line."""
         self.service = session.service
         """The service in the same certificate."""

@@ -410,7 +410,7 @@ class Node(Handle):
     @property
     def id(self) -> str:
         """The node's id, 32 hex digits. It is kept in the data directory."""
-        return self._kernel.node
+        return self._kernel.node_id
 
     @property
     def name(self) -> str:

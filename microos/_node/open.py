@@ -29,9 +29,9 @@ from microos._base import forks
 from microos._base.clock import SystemClock
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
+from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
-from microos._cluster.notes import NoLocalSocket
 from microos._cluster.runtime import Runtime, system
 from microos._cluster.workers.sharing import DirectorySharing
 from microos._cluster.workers.siblings import Siblings

@@ -59,7 +59,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     """The node and cluster that own a data directory."""
 
     format: int = FORMAT
-    node: Annotated[NodeId, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
+    node_id: Annotated[NodeId, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     cluster: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The cluster id, 16 bytes; empty before the node has joined a cluster."""
     epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 25)] = 0
@@ -104,7 +104,7 @@ async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
     Raises:
         StorageError: `full`, `failed`.
     """
-    assert len(identity.node) == 32
+    assert len(identity.node_id) == 32
     await write_small(disk, IDENTITY, encode(identity))
     with wrap_os_errors(QUARANTINE):
         if QUARANTINE in await disk.names():

@@ -136,7 +136,7 @@ def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> 
         HEADER_SIZE,
         identity.epoch,
         identity.cluster.ljust(16, b"\0"),
-        bytes.fromhex(identity.node),
+        bytes.fromhex(identity.node_id),
         sequence,
         previous,
     )

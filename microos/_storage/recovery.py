@@ -180,10 +180,10 @@ def _read(
 
 
 def _check_owner(header: SegmentHeader, identity: DirectoryIdentity, name: str) -> None:
-    wanted = (identity.node, identity.cluster.ljust(16, b"\0"), identity.epoch)
+    wanted = (identity.node_id, identity.cluster.ljust(16, b"\0"), identity.epoch)
     if (header.node, header.cluster, header.epoch) != wanted:
         raise StorageError(
-            f"expected the log of node {identity.node} in cluster {identity.cluster.hex()} epoch "
+            f"expected the log of node {identity.node_id} in cluster {identity.cluster.hex()} epoch "
             f"{identity.epoch}, found {name} of node {header.node} in cluster "
             f"{header.cluster.hex()} epoch {header.epoch}: choose another data directory",
             reason="foreign",

@@ -111,7 +111,7 @@ class ClusterCredentials(Handle):
         return tuple(
             AdmittedMachine(
                 member.name,
-                member.node,
+                member.node_id,
                 str(member.address),
                 member.services,
                 member.since,

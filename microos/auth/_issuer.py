@@ -26,7 +26,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.raft.notes import LeaderChanged
+from microos.raft.diagnostics import LeaderChanged
 from microos.settings import AuthSettings
 
 KEY_ROTATION_INTERVAL = 30 * 24 * 3600.0

@@ -248,7 +248,7 @@ class ServedDatabase:
                 await publish_events(self.use, self.is_outbox_announced, events, clock)
             except UnavailableError as error:
                 if error.reason != "connection_lost" or any(
-                    each.node != self._kernel.node and each.health != "critical"
+                    each.node != self._kernel.node_id and each.health != "critical"
                     for each in self._discovery.instances(self.service)
                 ):
                     raise

@@ -221,7 +221,7 @@ class Discovery(Handle):
                 f"found {len(service)}"
             )
         if not (
-            is_internal(service) or self._kernel.members.may_announce(self._kernel.node, service)
+            is_internal(service) or self._kernel.members.may_announce(self._kernel.node_id, service)
         ):
             raise UnauthorizedError(
                 f"this node may not announce {service!r}; create a join token with "

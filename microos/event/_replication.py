@@ -29,9 +29,9 @@ from microos._base.hashing import xxh3
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.diagnostics import NodeReady
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
-from microos._cluster.notes import NodeReady
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, StorageError, UnavailableError
@@ -151,7 +151,7 @@ class ChunkReplication:
             member
             for member in self._kernel.members.all()
             if member.state <= MemberState.SUSPECT
-            and member.node_id != self._kernel.node
+            and member.node_id != self._kernel.node_id
             and not member.is_client
             and advert_of(member).has_log
         ]

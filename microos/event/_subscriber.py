@@ -603,7 +603,7 @@ class GroupConsumer:
             incoming = IncomingCall(
                 name,
                 arguments,
-                self._kernel.node,
+                self._kernel.node_id,
                 deadline,
                 delivery.attempt,
                 NO_METADATA,

@@ -30,7 +30,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId, RandomSource
 from microos.errors import LimitError, RejectedError
-from microos.gossip import notes
+from microos.gossip import diagnostics
 from microos.gossip.exchange import StateExchange
 from microos.gossip.leaving import GracefulLeave
 from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
@@ -165,15 +165,15 @@ class Gossip:
             self._detect_stall(now)
             self._on_link_lost(message, now)
         elif sender is None or sender.boot == self._state.me.boot:
-            self._state.out.note(notes.GossipDropped("sender"))
+            self._state.out.note(diagnostics.GossipDropped("sender"))
         elif isinstance(message, DatagramMessage):
             self.receive_batch((message,), sender, now)
-        elif sender.node is None or sender.node == self._state.me.node:
-            self._state.out.note(notes.GossipDropped("sender"))
+        elif sender.node_id is None or sender.node_id == self._state.me.node_id:
+            self._state.out.note(diagnostics.GossipDropped("sender"))
         else:
             self._detect_stall(now)
-            put_bounded(self._state.linked, sender.node, sender.boot)
-            self._on_link[type(message)](message, sender, sender.node, now)
+            put_bounded(self._state.linked, sender.node_id, sender.boot)
+            self._on_link[type(message)](message, sender, sender.node_id, now)
             if (entry := self._state.table.boots.get(sender.boot)) is not None:
                 entry.heard_at = now
 
@@ -267,7 +267,7 @@ class Gossip:
         state.timers.cancel(("full_sync", ""))
         state.table.move(state.me, state.me.incarnation + 1, MemberState.LEFT, now)
         state.reserve_incarnations()
-        state.spread(("member", state.me.node), state.own_announcement(), now)
+        state.spread(("member", state.me.node_id), state.own_announcement(), now)
         # A node that only restarts may find no seed any more.
         state.save()
         self._leaving.begin(now)
@@ -323,7 +323,7 @@ class Gossip:
         update = self._state.proven(UserState(self._state.me.boot, kind, version + 1, bytes(body)))
         self._state.me.states[kind] = (update.version, update.body, update.proof)
         self._state.table.changed(self._state.me)
-        self._state.spread(("state", self._state.me.node, str(kind)), update, now)
+        self._state.spread(("state", self._state.me.node_id, str(kind)), update, now)
 
     def set_cluster(self, hash: int, now: float) -> None:
         """Set the 32-bit hash of the cluster's id; 0 if the id is not known yet."""
@@ -331,20 +331,20 @@ class Gossip:
         self._state.cluster, self._state.cluster_from = hash, None
         self._state.foreign.clear()
 
-    def forget(self, node: NodeId, now: float) -> None:
+    def forget(self, node_id: NodeId, now: float) -> None:
         """Mark `node` as left on all members. A live member refutes it.
 
         Raises:
             RejectedError: `node` is this node or unknown.
         """
-        entry = self._state.table.entries.get(node)
+        entry = self._state.table.entries.get(node_id)
         if entry is None or entry is self._state.me:
             raise RejectedError(
-                f"cannot forget node {node}: expected another known member; see `members`",
+                f"cannot forget node {node_id}: expected another known member; see `members`",
                 reason="bad_request",
             )
         self._updates.on_update(
-            LeftUpdate(node, entry.incarnation, 0.0, self._state.me.node), None, now
+            LeftUpdate(node_id, entry.incarnation, 0.0, self._state.me.node_id), None, now
         )
 
     def members(self) -> tuple[GossipMember, ...]:
@@ -357,7 +357,7 @@ class Gossip:
     def last_heard(self) -> dict[NodeId, float]:
         """Return when this node last heard from each other member [s]. Cost: O(n)."""
         me = self._state.me
-        return {e.node: e.heard_at for e in self._state.table.entries.values() if e is not me}
+        return {e.node_id: e.heard_at for e in self._state.table.entries.values() if e is not me}
 
     def seeds_missing(self) -> dict[Address, JoinOutcome]:
         """Return the seeds at which no living member is known, each with its last answer."""
@@ -375,7 +375,7 @@ class Gossip:
         joining = address in self._state.joining
         self._state.joining.pop(address, None)
         if joining:
-            self._state.save_answer(address, JoinOutcome(result.outcome, result.node))
+            self._state.save_answer(address, JoinOutcome(result.outcome, result.node_id))
         match result.outcome:
             case "ok":
                 self._on_dial_ok(result, joining, now)
@@ -389,23 +389,23 @@ class Gossip:
                 pass
 
     def _on_dial_ok(self, result: DialCompleted, joining: bool, now: float) -> None:
-        node, boot = result.node, result.boot
+        node, boot = result.node_id, result.boot
         if node is None or boot is None:
             return
-        if node == self._state.me.node:
+        if node == self._state.me.node_id:
             if boot == self._state.me.boot:
                 self._state.seeds.pop(result.address, None)
                 self._state.timers.cancel(("seed", result.address))
             else:
-                self._state.out.note(notes.IdentityConflict(boot, result.address))
+                self._state.out.note(diagnostics.IdentityConflict(boot, result.address))
             return
         put_bounded(self._state.linked, node, boot)
         for entry in self._state.others_at(result.address):
             if entry.boot == boot:
                 self._prober.responded(entry, streamed=True)
-            elif entry.node == node:
+            elif entry.node_id == node:
                 # The member runs as a new process. Accusations of the old one no longer apply.
-                self._prober.drop_evidence(entry.node)
+                self._prober.drop_evidence(entry.node_id)
                 joining = True
             else:
                 self._prober.refusal(entry, now)
@@ -414,11 +414,11 @@ class Gossip:
             self._exchange.push_pull(node, wants=True)
 
     def _on_link_lost(self, lost: LinkClosed, now: float) -> None:
-        if self._state.linked.get(lost.node) == lost.boot:
-            del self._state.linked[lost.node]
-        if lost.node in self._prober.monitor_links:
-            self._prober.monitor_links.remove(lost.node)
-        entry = self._state.table.entries.get(lost.node)
+        if self._state.linked.get(lost.node_id) == lost.boot:
+            del self._state.linked[lost.node_id]
+        if lost.node_id in self._prober.monitor_links:
+            self._prober.monitor_links.remove(lost.node_id)
+        entry = self._state.table.entries.get(lost.node_id)
         if entry is not None and entry.boot == lost.boot and not lost.clean:
             self._prober.investigate(entry, 2, now)
 
@@ -437,7 +437,7 @@ class Gossip:
             state = self._state
             quiet = len(state.queue) == 0 and now >= state.settle_until
             if state.repairs.compare(state.table.digest.total, digest, now, quiet=quiet):
-                state.send_buckets(entry.node)
+                state.send_buckets(entry.node_id)
 
     def _detect_stall(self, now: float) -> None:
         """After a stall, discard pending probes and postpone all other deadlines."""
@@ -458,7 +458,7 @@ class Gossip:
         # An Ack of a Ping sent after the stall ends the settling early. It is queued in the
         # socket behind all packets that arrived during the stall.
         self._state.settle_seq = self._state.seq
-        self._state.out.note(notes.GossipStalled(gap))
+        self._state.out.note(diagnostics.GossipStalled(gap))
 
     def _start(self, now: float) -> None:
         self._prober.begin(now)
@@ -473,8 +473,10 @@ class Gossip:
         self._state.awareness.check()
         assert self._state.me.state in (MemberState.ALIVE, MemberState.LEFT)
         assert self._state.me.incarnation <= self._state.reserved
-        assert self._state.table.entries[self._state.me.node] is self._state.me
-        suspects = [e.node for e in self._state.table.present() if e.state is MemberState.SUSPECT]
+        assert self._state.table.entries[self._state.me.node_id] is self._state.me
+        suspects = [
+            e.node_id for e in self._state.table.present() if e.state is MemberState.SUSPECT
+        ]
         assert sorted(suspects) == sorted(self._state.suspicions)
         for node, suspicion in self._state.suspicions.items():
             assert suspicion.incarnation == self._state.table.entries[node].incarnation
@@ -484,7 +486,7 @@ class Gossip:
         for entry in self._state.table.entries.values():
             assert entry.incarnation >= 0
             gone = not entry.present and entry is not self._state.me
-            assert gone == (self._state.timers.due_at(("forget", entry.node)) is not None)
+            assert gone == (self._state.timers.due_at(("forget", entry.node_id)) is not None)
 
 
 def _validate_local_member(me: LocalMember) -> None:

@@ -19,7 +19,7 @@ from math import inf
 from microos._base.backoff import jittered
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId
-from microos.gossip import notes, reconnect
+from microos.gossip import diagnostics, reconnect
 from microos.gossip.digest import bucket_of
 from microos.gossip.members import CLIENT, MemberEntry, MemberState
 from microos.gossip.messages import (
@@ -65,7 +65,9 @@ class StateExchange:
                 node_id, PushPull(self._state.cluster, join, wants and number == 0, records=page)
             )
 
-    def on_push_pull(self, push: PushPull, sender: GossipSender, node_id: NodeId, now: float) -> None:
+    def on_push_pull(
+        self, push: PushPull, sender: GossipSender, node_id: NodeId, now: float
+    ) -> None:
         if self._state.has_left:
             return
         own = push.records[0] if push.records else None
@@ -76,7 +78,7 @@ class StateExchange:
             # Until this node knows its own cluster, the first one that it meets counts. Otherwise
             # it would pass on the members of one cluster to another.
             self._state.cluster, self._state.cluster_from = push.cluster, node_id
-        if push.join and isinstance(own, AliveUpdate) and own.node == node_id:
+        if push.join and isinstance(own, AliveUpdate) and own.node_id == node_id:
             holder = self._state.table.with_name(own.name, node_id)
             if holder is not None:
                 address = holder.address
@@ -132,7 +134,7 @@ class StateExchange:
         before = self._state.changes
         self._merge(part.records, sender, node_id, now)
         if self._state.changes > before:
-            self._state.out.note(notes.DigestRepaired(self._state.changes - before))
+            self._state.out.note(diagnostics.DigestRepaired(self._state.changes - before))
         if part.wants:
             self._send_records(node_id, part.mask, wants=False)
 
@@ -199,7 +201,7 @@ class StateExchange:
             self._verify_death(record, node_id, now)
 
     def _disputes(self, record: DeadUpdate) -> bool:
-        entry = self._state.table.entries.get(record.node)
+        entry = self._state.table.entries.get(record.node_id)
         return (
             entry is not None
             and entry is not self._state.me
@@ -217,15 +219,15 @@ class StateExchange:
         due: list[DeadUpdate] = []
         has_notified = False
         for record in disputed:
-            incarnation, notified_at = self._notified.get(record.node, (-1, -inf))
+            incarnation, notified_at = self._notified.get(record.node_id, (-1, -inf))
             if incarnation >= record.incarnation:
                 if now - notified_at >= MERGE_DELAY * 0.999:
                     due.append(record)
             elif len(disputed) == 1:
                 due.append(record)
             else:
-                put_bounded(self._notified, record.node, (int(record.incarnation), now))
-                address = self._state.table.entries[record.node].address
+                put_bounded(self._notified, record.node_id, (int(record.incarnation), now))
+                address = self._state.table.entries[record.node_id].address
                 self._state.out.send(address, DeadNotice(record.incarnation, int(MemberState.DEAD)))
                 has_notified = True
         if has_notified:
@@ -240,7 +242,7 @@ class StateExchange:
     def _verify_death(self, record: DeadUpdate, node_id: NodeId, now: float) -> None:
         if not self._disputes(record):
             return
-        entry = self._state.table.entries[record.node]
+        entry = self._state.table.entries[record.node_id]
         self._updates.doubt(record, record.accusers or (node_id,), now)
         healthy = self._state.awareness.effective_score(
             now

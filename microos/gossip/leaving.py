@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from math import inf
 
 from microos._base.types import BootId
-from microos.gossip import notes
+from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.prober import Prober
 from microos.gossip.state import GossipState
@@ -91,4 +91,4 @@ class GracefulLeave:
     def _done(self) -> None:
         self._pings = None
         self._state.timers.cancel(("leave", ""))
-        self._state.out.note(notes.LeaveCompleted(len(self._acks)))
+        self._state.out.note(diagnostics.LeaveCompleted(len(self._acks)))

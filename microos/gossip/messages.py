@@ -118,7 +118,7 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """A member's announcement about itself."""
 
-    node: Node
+    node_id: Node
     boot: Annotated[BootId, Meta(ge=1)]
     incarnation: Counter
     name: Name
@@ -140,7 +140,7 @@ class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
 class SuspectUpdate(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """Report that `accuser` cannot reach a member."""
 
-    node: Node
+    node_id: Node
     incarnation: Counter
     accuser: Node
     evidence: EvidenceKind
@@ -149,7 +149,7 @@ class SuspectUpdate(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=Fals
 class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """Declare a suspect dead."""
 
-    node: Node
+    node_id: Node
     incarnation: Counter
     accusers: Accusers
     evidence: EvidenceKind
@@ -164,7 +164,7 @@ class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
 class LeftUpdate(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Announce that a member has left, or that `by` asks to forget a dead member."""
 
-    node: Node
+    node_id: Node
     incarnation: Counter
     age: Age
     by: Node | None = None
@@ -238,7 +238,7 @@ class BucketRecords(msgspec.Struct, frozen=True, array_like=True, tag=34):
 class RecordPull(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     """Request the record of `node` with this hash, from `offset` on."""
 
-    node: Node
+    node_id: Node
     hash: U64
     offset: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]
 
@@ -246,7 +246,7 @@ class RecordPull(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False)
 class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
     """Part of a record. Size 0: the sender does not have it."""
 
-    node: Node
+    node_id: Node
     hash: U64
     offset: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]
     size: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]

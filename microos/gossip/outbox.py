@@ -11,9 +11,9 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId
 from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, BroadcastQueue, pack
+from microos.gossip.diagnostics import Note
 from microos.gossip.members import MemberFile
 from microos.gossip.messages import DatagramMessage, LinkMessage
-from microos.gossip.notes import Note
 
 
 class DialRequest(msgspec.Struct, frozen=True):

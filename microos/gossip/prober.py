@@ -13,7 +13,7 @@ from math import inf
 from typing import Protocol
 
 from microos._base.types import Address, BootId, NodeId
-from microos.gossip import evidence, notes
+from microos.gossip import diagnostics, evidence
 from microos.gossip.evidence import FailureEvidence
 from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.messages import (
@@ -123,7 +123,9 @@ class Prober:
         wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
-        self.probes[seq] = PendingProbe(seq, entry.node_id, entry.boot, entry.address, aim, verdict_at)
+        self.probes[seq] = PendingProbe(
+            seq, entry.node_id, entry.boot, entry.address, aim, verdict_at
+        )
         self.probing[entry.node_id] = seq
         put_bounded(self.pinged, seq, (entry.boot, now))
         self.ping(seq, entry.address, entry.boot, now)
@@ -188,7 +190,7 @@ class Prober:
         if probe.streamed:
             if entry is not None and probe.node_id not in self.udp_blocked:
                 put_bounded(self.udp_blocked, probe.node_id, None)
-                self._state.out.note(notes.UdpBlocked(probe.node_id))
+                self._state.out.note(diagnostics.UdpBlocked(probe.node_id))
             return
         if not self._state.may_accuse(now):
             return
@@ -310,11 +312,15 @@ class Prober:
             ),
         )
 
-    def on_stream_ping(self, ping: StreamPing, _: GossipSender, node_id: NodeId, now: float) -> None:
+    def on_stream_ping(
+        self, ping: StreamPing, _: GossipSender, node_id: NodeId, now: float
+    ) -> None:
         if ping.seq:
             self._state.out.stream(node_id, StreamAck(ping.seq))
 
-    def on_stream_ack(self, ack: StreamAck, sender: GossipSender, node_id: NodeId, now: float) -> None:
+    def on_stream_ack(
+        self, ack: StreamAck, sender: GossipSender, node_id: NodeId, now: float
+    ) -> None:
         probe = self.probes.get(ack.seq)
         entry = self._state.table.entries.get(node_id)
         if probe is not None and entry is not None and probe.boot == sender.boot == entry.boot:

@@ -16,7 +16,7 @@ import msgspec
 from microos._base import limits
 from microos._base.hashing import secure_u64, u64
 from microos._base.types import NodeId
-from microos.gossip import notes
+from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry
 from microos.gossip.messages import (
     PAGE_BYTES,
@@ -131,41 +131,45 @@ class RecordFetcher:
     def on_record_pull(
         self, request: RecordPull, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        entry = self._state.table.entries.get(request.node)
+        entry = self._state.table.entries.get(request.node_id)
         if entry is None or entry.body_hash != request.hash or not entry.body:
-            answer = RecordPart(request.node, request.hash, request.offset, 0, b"")
+            answer = RecordPart(request.node_id, request.hash, request.offset, 0, b"")
         else:
             part = entry.body[request.offset : request.offset + PAGE_BYTES]
-            answer = RecordPart(request.node, request.hash, request.offset, len(entry.body), part)
+            answer = RecordPart(
+                request.node_id, request.hash, request.offset, len(entry.body), part
+            )
         self._state.out.stream(node_id, answer)
 
     def on_record_part(
         self, part: RecordPart, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        pull = self._pulls.get(part.node)
+        pull = self._pulls.get(part.node_id)
         if pull is None or not pull.has_begun or pull.hash != part.hash:
             return
         if part.size == 0:
             # The owner lacks a record only if it has replaced it. Its new Alive is on the way.
-            soon = PULL_SPREAD if node_id != part.node else self._state.settings.probe_interval
-            self._state.timers.set(("pull", part.node), now + soon)
+            soon = PULL_SPREAD if node_id != part.node_id else self._state.settings.probe_interval
+            self._state.timers.set(("pull", part.node_id), now + soon)
             return
         if not pull.add(part.offset, part.body):
             return
         if not pull.is_complete:
             pull.source = node_id
-            self.on_pull(part.node, now)
+            self.on_pull(part.node_id, now)
             return
         body = bytes(pull.body)
         if record_hash(body, self._state.prover) != pull.hash:
-            self._state.out.note(notes.GossipDropped("record"))
+            self._state.out.note(diagnostics.GossipDropped("record"))
             pull.body.clear()
-            self._state.timers.set(("pull", part.node), now + self._state.settings.probe_interval)
+            self._state.timers.set(
+                ("pull", part.node_id), now + self._state.settings.probe_interval
+            )
             return
-        entry = self._state.table.entries[part.node]
-        self.end(part.node)
+        entry = self._state.table.entries[part.node_id]
+        self.end(part.node_id)
         self._state.table.set_record(entry, body, part.hash)
-        self._state.out.note(notes.MemberUpdated(part.node))
+        self._state.out.note(diagnostics.MemberUpdated(part.node_id))
 
     def check(self) -> None:
         """Assert every invariant."""

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, RandomSource
-from microos.gossip import notes
+from microos.gossip import diagnostics
 from microos.gossip.awareness import Awareness
 from microos.gossip.broadcast import MESSAGES_MAX, BroadcastQueue, Subject, pack, retransmit_limit
 from microos.gossip.digest import RepairScheduler
@@ -179,7 +179,7 @@ class GossipState:
             self.foreign.pop(boot, None)
             return True
         if boot not in self.foreign:
-            self.out.note(notes.ClusterMismatch(boot, hash))
+            self.out.note(diagnostics.ClusterMismatch(boot, hash))
         put_bounded(self.foreign, boot, hash)
         return False
 
@@ -205,7 +205,7 @@ class GossipState:
     def _alive_of(self, entry: MemberEntry) -> AliveUpdate:
         here = entry.body_hash == entry.announced_hash
         return AliveUpdate(
-            node=entry.node_id,
+            node_id=entry.node_id,
             boot=entry.boot,
             incarnation=Incarnation(entry.content_incarnation),
             name=entry.name,
@@ -331,7 +331,7 @@ class GossipState:
         put_bounded(self.answers, address, answer)
         if answer.is_refusal and (before is None or before.outcome != answer.outcome):
             reason = answer.outcome.removeprefix("rejected:")
-            self.out.note(notes.JoinRejected(reason, answer.node_id, address))
+            self.out.note(diagnostics.JoinRejected(reason, answer.node_id, address))
 
     def set_score(self, entry: MemberEntry, score: int) -> None:
         """Store a member's own health score."""

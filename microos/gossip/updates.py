@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from microos._base.codec import encode
 from microos._base.types import LEAP_INTERVAL, Address, BootId, Incarnation, NodeId
-from microos.gossip import notes, reconnect
+from microos.gossip import diagnostics, reconnect
 from microos.gossip.members import (
     CLIENT,
     INCARNATION_MAX,
@@ -77,7 +77,7 @@ class UpdateHandler:
         if entry is None or entry.present:
             return True
         # From a dead or left member, accept only an announcement about itself.
-        return isinstance(message, AliveUpdate) and message.node == entry.node_id
+        return isinstance(message, AliveUpdate) and message.node_id == entry.node_id
 
     def is_proven(self, update: DatagramMessage) -> bool:
         """Return whether a new announcement was made by its member.
@@ -89,7 +89,7 @@ class UpdateHandler:
         if prover is None or not isinstance(update, AliveUpdate | UserState):
             return True
         if isinstance(update, AliveUpdate):
-            node_id, entry = update.node, table.entries.get(update.node)
+            node_id, entry = update.node_id, table.entries.get(update.node_id)
             is_new = entry is None or update.incarnation > entry.content_incarnation
         else:
             entry = table.boots.get(update.boot)
@@ -97,7 +97,7 @@ class UpdateHandler:
                 return True  # Nothing is known about this process.
             node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
         if is_new and not prover.is_valid(node_id, signed_part(update), update.proof):
-            self._state.out.note(notes.GossipDropped("proof"))
+            self._state.out.note(diagnostics.GossipDropped("proof"))
             return False
         return True
 
@@ -117,7 +117,7 @@ class UpdateHandler:
             return replace(update, version=version)
         if update.incarnation <= INCARNATION_MAX:
             return update
-        entry = self._state.table.entries.get(update.node)
+        entry = self._state.table.entries.get(update.node_id)
         known = (entry or self._state.me).incarnation
         by_itself = isinstance(update, AliveUpdate) and sender.boot == update.boot
         number = _followed(update.incarnation, known, INCARNATION_MAX, entry, now, always=by_itself)
@@ -135,29 +135,29 @@ class UpdateHandler:
                 self.on_user_state(message, now)
 
     def on_alive(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
-        if update.node == self._state.me.node_id:
+        if update.node_id == self._state.me.node_id:
             self.on_alive_self(update, sender, now)
             return
         if update.boot == self._state.me.boot:
             # An invented member. Only this process knows that, and its own record depends on it.
             self.on_gone(
-                DeadUpdate(update.node, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
+                DeadUpdate(update.node_id, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
                 None,
                 now,
             )
             return
         owner = self._state.table.boots.get(update.boot)
-        entry = self._state.table.entries.get(update.node)
+        entry = self._state.table.entries.get(update.node_id)
         if owner is not None and owner is not entry and owner.present:
-            self._state.out.note(notes.GossipDropped("boot"))
+            self._state.out.note(diagnostics.GossipDropped("boot"))
             return
         if entry is not None and update.incarnation <= entry.content_incarnation:
             return
         if len(encode(update)) > self._state.out.room:
-            self._state.out.note(notes.GossipDropped("size"))
+            self._state.out.note(diagnostics.GossipDropped("size"))
             return
         if entry is None:
-            entry = self._add_unknown(update.node, now)
+            entry = self._add_unknown(update.node_id, now)
             if entry is None:
                 return
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
@@ -177,19 +177,19 @@ class UpdateHandler:
         self._state.spread(("member", entry.node_id), update, now)
         self._state.save_soon(now)
         if joined or was is MemberState.LEFT:
-            self._state.out.note(notes.MemberJoined(entry.node_id, entry.name, entry.address))
+            self._state.out.note(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
             other = self._state.table.with_name(entry.name, entry.node_id)
             if other is not None:
-                pair = (min(entry.node_id, other.node_id), max(entry.node_id, other.node))
-                self._state.out.note(notes.NameConflict(entry.name, pair))
+                pair = (min(entry.node_id, other.node_id), max(entry.node_id, other.node_id))
+                self._state.out.note(diagnostics.NameConflict(entry.name, pair))
         elif old_boot != entry.boot:
-            self._state.out.note(notes.MemberRestarted(entry.node_id, old_boot, entry.boot))
+            self._state.out.note(diagnostics.MemberRestarted(entry.node_id, old_boot, entry.boot))
         elif was is not MemberState.ALIVE:
-            self._state.out.note(notes.MemberRefuted(entry.node_id, was))
+            self._state.out.note(diagnostics.MemberRefuted(entry.node_id, was))
         if not joined and old_address != entry.address:
-            self._state.out.note(notes.MemberMoved(entry.node_id, old_address, entry.address))
+            self._state.out.note(diagnostics.MemberMoved(entry.node_id, old_address, entry.address))
         if changed and not joined:
-            self._state.out.note(notes.MemberUpdated(entry.node_id))
+            self._state.out.note(diagnostics.MemberUpdated(entry.node_id))
         if (
             not joined
             and (was is MemberState.DEAD or old_boot != entry.boot)
@@ -206,7 +206,7 @@ class UpdateHandler:
     def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
         """Add and return an entry that any update overrides, or None if the table is full."""
         if len(self._state.table.entries) >= MEMBERS_MAX:
-            self._state.out.note(notes.GossipDropped("members"))
+            self._state.out.note(diagnostics.GossipDropped("members"))
             return None
         entry = MemberEntry(
             node_id=node_id,
@@ -260,7 +260,7 @@ class UpdateHandler:
         # The sender is this node's previous process or a process with a copied identity.
         # Only a copy claims the id again.
         if update.boot in self._duplicates:
-            self._state.out.note(notes.IdentityConflict(update.boot, update.address))
+            self._state.out.note(diagnostics.IdentityConflict(update.boot, update.address))
             # In the handshake, the two processes find out which of them must end.
             wait = self._state.settings.exchange_timeout
             self._state.dial(update.address, None, wait, "evidence", now)
@@ -272,12 +272,12 @@ class UpdateHandler:
             self._state.out.send(sender.address, self._state.own_announcement())
 
     def on_suspect(self, update: SuspectUpdate, sender: GossipSender | None, now: float) -> None:
-        if update.node == self._state.me.node_id:
+        if update.node_id == self._state.me.node_id:
             self._refute(update.incarnation, update.accuser, sender, now)
             return
-        entry = self._state.table.entries.get(update.node)
+        entry = self._state.table.entries.get(update.node_id)
         accuser = self._state.table.entries.get(update.accuser)
-        if entry is None or entry.content_incarnation < 0 or update.accuser == update.node:
+        if entry is None or entry.content_incarnation < 0 or update.accuser == update.node_id:
             return
         if accuser is not None and accuser.state is MemberState.LEFT:
             return
@@ -292,7 +292,9 @@ class UpdateHandler:
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
             if refused:
                 suspicion.refuse(by, now)
-            self._state.out.note(notes.MemberSuspected(entry.node_id, entry.incarnation, by, refused))
+            self._state.out.note(
+                diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, refused)
+            )
         elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
             suspicion = self._state.suspicions[entry.node_id]
             is_new = suspicion.confirm(by)
@@ -383,7 +385,7 @@ class UpdateHandler:
     def on_gone(
         self, update: DeadUpdate | LeftUpdate, sender: GossipSender | None, now: float
     ) -> None:
-        if update.node == self._state.me.node_id:
+        if update.node_id == self._state.me.node_id:
             accuser = (
                 update.by if isinstance(update, LeftUpdate) else next(iter(update.accusers), None)
             )
@@ -393,11 +395,11 @@ class UpdateHandler:
         ):
             self.doubt(update, update.accusers, now)
         elif self._add_tombstone(update, now):
-            self._state.spread(("member", update.node), update, now)
+            self._state.spread(("member", update.node_id), update, now)
 
     def doubt(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
         """Only suspect a member that others have declared dead."""
-        entry = self._state.table.entries[update.node]
+        entry = self._state.table.entries[update.node_id]
         for accuser in accusers:
             if accuser != entry.node_id:
                 self.accuse(entry, update.incarnation, accuser, EvidenceKind.SILENCE, now)
@@ -408,14 +410,14 @@ class UpdateHandler:
         Before a member is declared dead by silence, it is a suspect for seconds. All nodes know
         that by then, except those on the other side of a partition.
         """
-        entry = self._state.table.entries.get(update.node)
+        entry = self._state.table.entries.get(update.node_id)
         if entry is None or not entry.present or update.evidence is EvidenceKind.REFUSED:
             return False
         if not update.accusers:
             return False  # The member was invented (`on_alive`).
         if not self._state.may_accuse(now):
             return False  # After a stall, the node reads all that it has missed at once.
-        suspicion = self._state.suspicions.get(update.node)
+        suspicion = self._state.suspicions.get(update.node_id)
         return suspicion is None or now - suspicion.since < suspicion.base / 2
 
     def _add_tombstone(self, update: DeadUpdate | LeftUpdate, now: float) -> bool:
@@ -424,9 +426,9 @@ class UpdateHandler:
         lifetime = self._state.settings.reconnect_timeout
         if update.age >= lifetime:
             return False
-        entry = self._state.table.entries.get(update.node)
+        entry = self._state.table.entries.get(update.node_id)
         if entry is None:
-            entry = self._add_unknown(update.node, now)
+            entry = self._add_unknown(update.node_id, now)
             if entry is None:
                 return False
         unknown = entry.incarnation < 0
@@ -460,9 +462,11 @@ class UpdateHandler:
             seed.reset(now)
             self._state.timers.set(("seed", entry.address), now + reconnect.FIRST_DELAY)
         if state is MemberState.DEAD and was <= MemberState.SUSPECT:
-            self._state.out.note(notes.MemberDied(entry.node_id, entry.boot, entry.is_refused))
+            self._state.out.note(
+                diagnostics.MemberDied(entry.node_id, entry.boot, entry.is_refused)
+            )
         elif state is MemberState.LEFT and was is not MemberState.LEFT and not unknown:
-            self._state.out.note(notes.MemberLeft(entry.node_id))
+            self._state.out.note(diagnostics.MemberLeft(entry.node_id))
         self._bound_tombstones()
         return True
 
@@ -494,7 +498,7 @@ class UpdateHandler:
         self._state.table.remove(entry)
         self._prober.round_trips.pop(entry.boot, None)
         self._state.queue.discard(("member", entry.node_id))
-        self._state.out.note(notes.MemberReaped(entry.node_id))
+        self._state.out.note(diagnostics.MemberReaped(entry.node_id))
 
     def on_user_state(self, update: UserState, now: float) -> None:
         entry = self._state.table.boots.get(update.boot)
@@ -528,7 +532,7 @@ class UpdateHandler:
             if now - self._accused_at >= self._state.settings.probe_interval:
                 self._accused_at = now
                 self._state.awareness.change(1)
-                self._state.out.note(notes.SelfAccused(by, self._state.me.incarnation))
+                self._state.out.note(diagnostics.SelfAccused(by, self._state.me.incarnation))
         if sender is not None:
             self._state.out.send(sender.address, self._state.own_announcement())
 

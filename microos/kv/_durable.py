@@ -42,7 +42,7 @@ from microos.kv._durable_machine import (
     Entry,
     Name,
 )
-from microos.raft.notes import BecameLeader
+from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
 

@@ -87,7 +87,9 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         return None
     if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
         # The ring can't change any more, which is harmless if the others have everything anyway.
-        live = {ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"}
+        live = {
+            ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"
+        }
         rows = [ring.current(slot) for slot in store.slots()]
         if all(sum(owner in live for owner in row) >= sources_needed(len(row)) for row in rows):
             return None

@@ -249,7 +249,8 @@ class Kv(Handle):
         members, holdings = self._kernel.members.all(), self._ring().holdings
         named = [member.node_id for member in members if node in (member.name, member.node_id)]
         if any(
-            m.node_id in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT) for m in members
+            m.node_id in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT)
+            for m in members
         ):
             former = {each.node_id for each in holdings} - {member.node_id for member in members}
             advice = "stop it first"

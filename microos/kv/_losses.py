@@ -21,7 +21,7 @@ from microos.errors import MicroosError
 from microos.kv._driver import StoreDriver
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
-from microos.ring.notes import ReplicasLost
+from microos.ring.diagnostics import ReplicasLost
 from microos.ring.ring import SLOTS, ReplicaOwner
 
 NUMBER = 10

@@ -33,16 +33,16 @@ import msgspec
 import trio
 
 from microos._base.types import NodeId
+from microos._cluster.diagnostics import NodeReady
 from microos._cluster.kernel import Kernel
-from microos._cluster.notes import NodeReady
 from microos._telemetry.span_recorder import OWN
 from microos.config._messages import DocumentChanged
 from microos.errors import MicroosError
 from microos.event._events import Events
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._monitor import services_of
-from microos.raft.notes import BecameLeader
-from microos.ring.notes import RingEpochProposed
+from microos.raft.diagnostics import BecameLeader
+from microos.ring.diagnostics import RingEpochProposed
 from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
 
@@ -164,7 +164,7 @@ class PlatformEvents:
 
     def _joined(self, _: NodeReady) -> None:
         self._ready.set()
-        member = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node)
+        member = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node_id)
         self._add("member.joined", self._name, _about(member))
         self._services_changed(member)
 
@@ -202,7 +202,7 @@ class PlatformEvents:
             old = before.get(node_id)
             if old is member:
                 continue
-            if node_id == self._kernel.node:
+            if node_id == self._kernel.node_id:
                 self._services_changed(member)
             elif old is not None and old.boot == member.boot:  # A new process announces itself.
                 was_here, is_here = (

@@ -141,7 +141,9 @@ def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfe
     ):
         return None  # Without a majority no change can be committed.
     durable_only = any(
-        node_id in view.members and view.members[node_id].durable and not _is_decommissioned(view, node_id)
+        node_id in view.members
+        and view.members[node_id].durable
+        and not _is_decommissioned(view, node_id)
         for node_id in configuration.voters
     )
     view = msgspec.structs.replace(view, durable_only=durable_only)
@@ -486,7 +488,9 @@ def _count_eligible(view: AutopilotInput) -> int:
     """Return the number of nodes that may vote, including those that are away for a short time."""
     live = [n for n, m in view.members.items() if m.state in ("alive", "suspect")]
     known = dict.fromkeys((*live, *view.configuration.members(), view.me))
-    return sum(not _is_decommissioned(view, node_id) and _is_eligible(view, node_id) for node_id in known)
+    return sum(
+        not _is_decommissioned(view, node_id) and _is_eligible(view, node_id) for node_id in known
+    )
 
 
 def _target_size(view: AutopilotInput) -> int:

@@ -46,7 +46,7 @@ from msgspec.structs import replace
 
 from microos._base.types import LEAP, LEAP_INTERVAL, Index, NodeId, RandomSource, Term, is_leap
 from microos.raft import configuration as configurations
-from microos.raft import notes
+from microos.raft import diagnostics
 from microos.raft.apply_queue import ApplyQueue
 from microos.raft.effects import (
     Event,
@@ -220,7 +220,7 @@ class Raft:
             return
         was_late = late > LATE_WAKE_RATIO * self._settings.election_timeout_max
         if was_late:
-            self._note(notes.LateWake(late))
+            self._note(diagnostics.LateWake(late))
         self._wake_leader(late if was_late else 0.0)
         if self.role is not ElectionRole.LEADER and self._now >= self._timer.deadline:
             if was_late or not self._can_campaign():
@@ -346,7 +346,7 @@ class Raft:
         """
         assert mark.index <= self._apply_queue.applied
         if self.log.compact(mark, first):
-            self._note(notes.LogCompacted(first))
+            self._note(diagnostics.LogCompacted(first))
 
     @property
     def applied(self) -> Index:
@@ -404,7 +404,7 @@ class Raft:
             self.leadership.check(self.configuration)
         assert all(node_id != self.id for node_id, _ in self._out.messages)
 
-    def _note(self, note: notes.Note) -> None:
+    def _note(self, note: diagnostics.Note) -> None:
         self._out.notes.append(note)
 
     # Terms.
@@ -551,19 +551,19 @@ class Raft:
 
     def _become_follower(self, term: Term, leader: NodeId | None, reason: str) -> None:
         if self.leadership is not None:
-            self._note(notes.SteppedDown(self.term, reason))
+            self._note(diagnostics.SteppedDown(self.term, reason))
         self._set_term(term)
         self._set_role(ElectionRole.FOLLOWER)
         if leader is not None:
             self._timer.contact = self._now
         self._set_leader(leader)
-        self._note(notes.BecameFollower(term, leader))
+        self._note(diagnostics.BecameFollower(term, leader))
 
     def _start_election(self) -> None:
         self._set_role(ElectionRole.PRE_CANDIDATE)
         # Other pre-candidates get a vote only if this member has no leader.
         self._set_leader(None)
-        self._note(notes.BecamePreCandidate(self.term))
+        self._note(diagnostics.BecamePreCandidate(self.term))
         self._ballot = VoteTally(Term(self.term + 1), is_pre_vote=True)
         request = self._ballot.request(self.log, self.commit)
         for voter in self._other_voters():
@@ -575,7 +575,7 @@ class Raft:
         self.vote = self.id
         self._set_role(ElectionRole.CANDIDATE)
         self._set_leader(None)
-        self._note(notes.BecameCandidate(self.term))
+        self._note(diagnostics.BecameCandidate(self.term))
         self._ballot = VoteTally(self.term, is_pre_vote=False)
         # The candidate's own vote counts once it is durable. No other vote is requested before
         # that.
@@ -599,7 +599,7 @@ class Raft:
             now=self._now,
         )
         self._set_leader(self.id)
-        self._note(notes.BecameLeader(self.term))
+        self._note(diagnostics.BecameLeader(self.term))
         self.leadership.set_configuration(self.configuration, self._now)
         self.leadership.begin(self._now)
 
@@ -607,7 +607,7 @@ class Raft:
         assert term >= self.term
         if term > self.term:
             self.term, self.vote = term, NO_VOTE
-            self._note(notes.TermChanged(term))
+            self._note(diagnostics.TermChanged(term))
 
     def _set_role(self, role: ElectionRole) -> None:
         self.role = role
@@ -620,7 +620,7 @@ class Raft:
         if leader != self.leader:
             self.leader = leader
             self._out.dropped.extend(self._reads.drop())
-            self._note(notes.LeaderChanged(leader, self.term))
+            self._note(diagnostics.LeaderChanged(leader, self.term))
 
     def _accept_leader(self, sender: NodeId) -> bool:
         """Record a sign of life of this term's leader.
@@ -661,7 +661,7 @@ class Raft:
         if answer.granted and isinstance(answer, VoteResponse):
             self.vote = sender
             self._timer.vote_granted(self._now)
-            self._note(notes.VoteGranted(self.term, sender))
+            self._note(diagnostics.VoteGranted(self.term, sender))
         self._writes.promise(sender, answer)
 
     def _receive_vote_answer(self, answer: PreVoteResponse | VoteResponse, sender: NodeId) -> None:
@@ -715,7 +715,7 @@ class Raft:
             return
         answer, cut = handle_append(self.log, message, self.commit)
         if cut is not None:
-            self._note(notes.LogTruncated(cut))
+            self._note(diagnostics.LogTruncated(cut))
         self._adopt_configuration()
         commit = self.commit
         if not answer.reject and self._may_lead(sender):
@@ -812,7 +812,7 @@ class Raft:
 
     def _confirm_reads(self) -> None:
         for number, index, reads in self._reads.confirmed(self.configuration):
-            self._note(notes.ReadConfirmed(number, len(reads)))
+            self._note(diagnostics.ReadConfirmed(number, len(reads)))
             for read in reads:
                 if read.requester is None:
                     self._out.reads.append(ReadReady(read.context, index))
@@ -827,7 +827,7 @@ class Raft:
         if index > self.commit:
             assert index <= self.log.last_index
             self.commit = index
-            self._note(notes.CommitAdvanced(index, self.term))
+            self._note(diagnostics.CommitAdvanced(index, self.term))
 
     def _applied(self, index: Index) -> None:
         if index <= self._apply_queue.applied:
@@ -857,7 +857,7 @@ class Raft:
             return
         voted = configurations.is_voter(self.configuration, self.id)
         self.configuration = configuration
-        self._note(notes.ConfigurationChanged(configuration))
+        self._note(diagnostics.ConfigurationChanged(configuration))
         if not voted and configurations.is_voter(configuration, self.id):
             self._timer.rearm(self._now)
         if self.leadership is not None:
@@ -899,7 +899,7 @@ class Raft:
     def _restored(self, index: Index) -> None:
         """Record that the state machines were restored from the snapshot at `index`."""
         self.log.restored(index)
-        self._note(notes.SnapshotRestored(index))
+        self._note(diagnostics.SnapshotRestored(index))
         self._apply_queue.restored(index)
 
     # Stalled disks.
@@ -924,7 +924,7 @@ class Raft:
         if is_new:
             self._writes.stall_reported = True
             since = self._writes.oldest
-            self._note(notes.DiskStalled(since, self._now - since))
+            self._note(diagnostics.DiskStalled(since, self._now - since))
         leadership = self.leadership
         if leadership is None or not self._other_voters():
             return

@@ -5,6 +5,7 @@ from typing import TypeAlias
 import msgspec
 
 from microos._base.types import Index, NodeId, Term
+from microos.raft.diagnostics import Note
 from microos.raft.entry import (
     BatchPersisted,
     EntriesApplied,
@@ -14,7 +15,6 @@ from microos.raft.entry import (
     SnapshotSent,
 )
 from microos.raft.messages import Message
-from microos.raft.notes import Note
 
 Event: TypeAlias = Message | BatchPersisted | EntriesApplied | PeerUnreachable | SnapshotSent
 """Input of `Raft.receive`: a message of another member, or a report of the driver."""

@@ -16,11 +16,11 @@ from collections.abc import Callable, Sequence
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft import configuration as configurations
+from microos.raft.diagnostics import Note
 from microos.raft.effects import ProposalAppended, ProposalDropped, ProposalRejected
 from microos.raft.entry import Configuration, ConfigurationChange, EntryKind, RaftEntry
 from microos.raft.log import RaftLog
 from microos.raft.messages import HeartbeatRequest
-from microos.raft.notes import Note
 from microos.raft.replication import LogReplication
 from microos.settings import RaftSettings
 

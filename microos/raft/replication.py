@@ -20,10 +20,10 @@ from collections.abc import Callable
 
 from microos._base.types import Index, NodeId, Term
 from microos.raft.configuration import voters
+from microos.raft.diagnostics import FollowerProbeStarted, Note, SnapshotStarted
 from microos.raft.entry import Configuration, RaftEntry
 from microos.raft.log import RaftLog, entry_size
 from microos.raft.messages import AppendRequest, AppendResponse, InstallSnapshot
-from microos.raft.notes import FollowerProbeStarted, Note, SnapshotStarted
 from microos.raft.progress import FollowerProgress, Inflights, ProgressState
 from microos.raft.quorum import VoteResult, joint_quorum_index, joint_vote_result
 from microos.settings import RaftSettings
@@ -156,7 +156,9 @@ class LogReplication:
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
 
-    def _snapshot_message(self, node_id: NodeId, progress: FollowerProgress) -> InstallSnapshot | None:
+    def _snapshot_message(
+        self, node_id: NodeId, progress: FollowerProgress
+    ) -> InstallSnapshot | None:
         mark = self._log.mark
         # An unresponsive follower would not receive the data.
         if mark is None or not progress.active:
@@ -195,7 +197,9 @@ class LogReplication:
             self.schedule(node_id, empty=empty)
         return True
 
-    def _rejected(self, node_id: NodeId, progress: FollowerProgress, answer: AppendResponse) -> None:
+    def _rejected(
+        self, node_id: NodeId, progress: FollowerProgress, answer: AppendResponse
+    ) -> None:
         hint = answer.hint_index
         if answer.hint_term:
             hint, _ = self._log.newest_not_above(hint, answer.hint_term)

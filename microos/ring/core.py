@@ -115,13 +115,13 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
         """Create the message from a member table."""
         up = [view for view in views if view.state in ("alive", "suspect")]
         return LiveMembersChanged(
-            {view.node: view.boot for view in up},
+            {view.node_id: view.boot for view in up},
             {
-                ReplicaOwner(view.node, view.boot): view.in_sync_epoch
+                ReplicaOwner(view.node_id, view.boot): view.in_sync_epoch
                 for view in up
                 if view.state == "alive"
             },
-            {view.node: view.zone for view in up},
+            {view.node_id: view.zone for view in up},
         )
 
 
@@ -179,7 +179,7 @@ class StoreCore:
         self.me = me
         self.random = random
         self.name_of = name_of
-        self.writer = writer_of(me.node)
+        self.writer = writer_of(me.node_id)
         self.stamps = VersionClock(wall, now)
         self.replica = Replica(me, EntryStore(settings.memory), self.stamps)
         self._transit = TransitClock(self.stamps, now)
@@ -680,7 +680,7 @@ class StoreCore:
                 answer, sent = None, True
             else:
                 is_rejected = answer.code & ReplicaCode.LATE
-                answer = None if is_rejected else self._transit.received(answer, owner.node, now)
+                answer = None if is_rejected else self._transit.received(answer, owner.node_id, now)
         if not isinstance(target, RingOperation):
             target.answered(owner, answer, now)
             return
@@ -714,14 +714,18 @@ class StoreCore:
             self._arm(operation)
 
     def is_up(self, owner: ReplicaOwner) -> bool:
-        return owner == self.me or self._up.get(owner.node) == owner.boot
+        return owner == self.me or self._up.get(owner.node_id) == owner.boot
 
     def has_restarted(self, owner: ReplicaOwner) -> bool:
-        boot = self.me.boot if owner.node == self.me.node else self._up.get(owner.node, owner.boot)
+        boot = (
+            self.me.boot
+            if owner.node_id == self.me.node_id
+            else self._up.get(owner.node_id, owner.boot)
+        )
         return boot != owner.boot
 
-    def is_near(self, node: NodeId) -> bool:
-        return is_in_region(self._zones.get(node, ""), self._zones.get(self.me.node, ""))
+    def is_near(self, node_id: NodeId) -> bool:
+        return is_in_region(self._zones.get(node_id, ""), self._zones.get(self.me.node_id, ""))
 
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
@@ -762,7 +766,7 @@ class StoreCore:
             entry,
             condition,
             relay.deadline,
-            asker=self.me.node,
+            asker=self.me.node_id,
             is_update=is_update,
         )
 

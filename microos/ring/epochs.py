@@ -42,7 +42,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.errors import RemoteProtocolError
-from microos.ring.notes import (
+from microos.ring.diagnostics import (
     OwnersDecommissioned,
     ReplicasLost,
     RingDiagnostic,

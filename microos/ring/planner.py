@@ -41,6 +41,7 @@ import msgspec
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
+from microos.ring.diagnostics import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.epochs import (
     REPLICAS,
     PauseRing,
@@ -51,7 +52,6 @@ from microos.ring.epochs import (
     SettleSlots,
     is_valid_member,
 )
-from microos.ring.notes import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.placement import digest
 from microos.ring.quorum import quorum_size, sources_needed
 from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
@@ -356,7 +356,9 @@ class RingPlanner:
             if before is not None and before.boot == view.boot:
                 incarnation = before.incarnation
             region = region_of(view.zone) if "/" in view.zone else ""
-            member = RingMember(view.node_id, view.boot, view.weight, view.zone, incarnation, region)
+            member = RingMember(
+                view.node_id, view.boot, view.weight, view.zone, incarnation, region
+            )
             if (
                 view.participate
                 and is_valid_member(member)

@@ -274,7 +274,7 @@ class EndpointCircuits:
         """
         closed, cooling = 0, 0
         for instance in instances:
-            circuit = self._unhealthy.get(instance.node)
+            circuit = self._unhealthy.get(instance.node_id)
             if circuit is None or circuit.state == CircuitState.CLOSED:
                 closed += 1
             elif circuit.is_cooling(now):
@@ -282,7 +282,7 @@ class EndpointCircuits:
         if closed == len(instances):
             return instances
         panic = closed > 0 and cooling > self._settings.eject_max * len(instances)
-        return [i for i in instances if self._allows_call(i.node, now, panic)]
+        return [i for i in instances if self._allows_call(i.node_id, now, panic)]
 
     def _allows_call(self, node: str, now: float, panic: bool) -> bool:
         circuit = self._unhealthy.get(node)
@@ -304,7 +304,7 @@ class EndpointCircuits:
 
     def retry_after(self, instances: Sequence[Candidate], now: float) -> float:
         """Return the time until one of these instances is usable [s]. Now none of them is."""
-        circuits = [self._circuits[instance.node] for instance in instances]
+        circuits = [self._circuits[instance.node_id] for instance in instances]
         return min(c.until - now if c.is_cooling(now) else PROBE_WAIT for c in circuits)
 
     def begin(self, node: str, now: float) -> CircuitPermit:

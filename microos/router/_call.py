@@ -254,7 +254,7 @@ class CallDispatcher:
                     raise retry_state.final_error(endpoint.missing_endpoint_error())  # noqa: B904
                 now = self._clock.now()
                 has_untried = any(
-                    c.node not in retry_state.nodes for c in endpoint.selected(call._only)
+                    c.node_id not in retry_state.nodes for c in endpoint.selected(call._only)
                 )
                 delay = retry_state.delay(now, budget, self._random, has_untried=has_untried)
                 if delay is None:
@@ -309,7 +309,7 @@ class CallDispatcher:
                 response = await self._hedged(call, body, endpoint, retry_state, attempt)
             else:
                 response = await self._kernel.calls.attempt(
-                    attempt.node,
+                    attempt.node_id,
                     call.endpoint,
                     body,
                     call.deadline,
@@ -411,7 +411,7 @@ def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: Retr
     """Return whether a stream whose instance was declared dead can start again on another one."""
     assert call._streams is not None
     assert call.instance is not None
-    others = (c.node != call.instance.node for c in endpoint.selected(call._only))
+    others = (c.node_id != call.instance.node for c in endpoint.selected(call._only))
     return retry_state.has_spare_attempt and not call._streams.have_begun and any(others)
 
 

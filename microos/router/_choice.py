@@ -44,7 +44,7 @@ class Choice:
             endpoint: `SERVICE.*`, which stands for all requests of programs.
             earlier: The failed choices of the same request.
         """
-        self.instance: Instance = endpoint.view.instances[candidate.node]
+        self.instance: Instance = endpoint.view.instances[candidate.node_id]
         """The instance to send the request to."""
         self._earlier = earlier
         self._endpoint = endpoint
@@ -69,7 +69,7 @@ class Choice:
     def _rank(self) -> tuple[Instance, ...]:
         endpoint = self._endpoint
         ranked = (row.candidate for row in rank(endpoint, self._clock.now()))
-        others = (endpoint.view.instances[c.node] for c in ranked if c is not self._candidate)
+        others = (endpoint.view.instances[c.node_id] for c in ranked if c is not self._candidate)
         return (self.instance, *others)
 
     def __enter__(self) -> Instance:

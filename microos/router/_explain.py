@@ -42,13 +42,13 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     found = []
     for candidate in view.pool.candidates:
-        instance = view.instances[candidate.node]
-        score = view.pool.score(candidate, now) * penalties.get(candidate.node, 1.0)
+        instance = view.instances[candidate.node_id]
+        score = view.pool.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
         demotions = _demotion_reasons(endpoint, candidate, instance, now)
         # The gravest objection decides, then the load.
         order = next((n for n, text in enumerate(demotions) if text), len(demotions))
         reasons = [text for text in demotions if text]
-        if candidate.node in penalties:
+        if candidate.node_id in penalties:
             reasons.append("it has recovered, and gets more calls step by step")
         slowness = candidate.current_slowness(now)
         if slowness >= SLOW_THRESHOLD:
@@ -56,7 +56,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
         ranked = Ranked(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
-        found.append((-order, score, candidate.node, RankedCandidate(candidate, ranked)))
+        found.append((-order, score, candidate.node_id, RankedCandidate(candidate, ranked)))
     return [row for *_, row in sorted(found, key=lambda each: each[:3])]
 
 
@@ -65,7 +65,7 @@ def _demotion_reasons(
 ) -> list[str]:
     """Return a text for each possible objection, or an empty one, the gravest first."""
     view = endpoint.view
-    circuit = endpoint.circuits.of(candidate.node) if endpoint.circuits is not None else None
+    circuit = endpoint.circuits.of(candidate.node_id) if endpoint.circuits is not None else None
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
     wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
     left = candidate.suspect_until - now if view.pool.is_suspect(candidate, now) else 0.0
@@ -88,7 +88,7 @@ def _demotion_reasons(
         "this node cannot reach it" if is_unreachable else "",
         "it fails a health check" if instance.health == "critical" and not is_unreachable else "",
         "gossip suspects its node" if instance.state == "suspect" else "",
-        "several other nodes report that it fails" if candidate.node in view.failing else "",
+        "several other nodes report that it fails" if candidate.node_id in view.failing else "",
         f"it has failed, is late or is leaving, and is avoided for {left:.1f} s" if left else "",
         f"{has_rule} gets {100 * share:g} % of the calls" if share < 0.5 else "",
         f"it is in another {place}" if place else "",

@@ -39,7 +39,7 @@ def post_request(
 ) -> Callable[[], None]:
     """Send an idempotent call or one of its hedges, and return a function that cancels it."""
     return kernel.calls.post(
-        to.node,
+        to.node_id,
         call.endpoint,
         body,
         call.deadline,
@@ -92,17 +92,17 @@ class HedgedRequest:
             return
         tried = dict(retry_state.nodes)
         for attempt in (first, *self._in_flight):
-            tried[attempt.node] = False
+            tried[attempt.node_id] = False
         try:
             candidate = endpoint.choose(
                 now, key=call.key, only=call._only, tried=tried, drained=retry_state.drained
             )
         except MicroosError:
             return  # All circuit breakers are open.
-        if candidate is None or candidate.node in tried:
+        if candidate is None or candidate.node_id in tried:
             return
         is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
-        if endpoint.view.unhealthy.get(candidate.node) == "critical" and not is_last_resort:
+        if endpoint.view.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
             return  # It may only answer if no other instance can.
         if not retry_state.hedge(now, endpoint.view.budget):
             return
@@ -144,7 +144,7 @@ class HedgedRequest:
             return False
         if not (never_started(outcome) or retry_state.may_repeat(outcome)):
             return False
-        retry_state.failed(attempt.node, outcome)
+        retry_state.failed(attempt.node_id, outcome)
         return True
 
     async def wait_for_response(self, error: MicroosError) -> ResponseFrame:

@@ -102,12 +102,12 @@ class Candidate:
     """An instance, as this caller sees it."""
 
     __slots__ = (
-        *("node", "is_gossip_suspect", "queue", "cap", "reported_at", "slowness", "slowness_at"),
+        *("node_id", "is_gossip_suspect", "queue", "cap", "reported_at", "slowness", "slowness_at"),
         *("calls", "in_flight", "oldest_at", "suspect_until", "suspicions"),
     )
 
     def __init__(self, node: str) -> None:
-        self.node = NodeId(node)
+        self.node_id = NodeId(node)
         self.is_gossip_suspect = False
         """Whether gossip suspects the member, or several other nodes report the instance. All
         others are preferred."""
@@ -255,9 +255,9 @@ class LoadBalancer:
         candidate.reported_at = now
         if load.flags & DRAINING:
             self.mark_draining(candidate, now)
-        if self._by_node.get(candidate.node) is candidate:
-            del self._by_node[candidate.node]
-            self._by_node[candidate.node] = candidate
+        if self._by_node.get(candidate.node_id) is candidate:
+            del self._by_node[candidate.node_id]
+            self._by_node[candidate.node_id] = candidate
 
     def mark_draining(self, candidate: Candidate, now: float) -> None:
         """Avoid an instance that refuses new calls because it is leaving."""
@@ -326,7 +326,7 @@ class LoadBalancer:
             if above > 0.0:
                 score *= (1.0 + above / c.cap) ** 2
             if penalties:
-                score *= penalties.get(c.node, 1.0)
+                score *= penalties.get(c.node_id, 1.0)
             score *= 1.0 + NOISE * random()
             if now - c.oldest_at > LATE_MIN:
                 self._suspect_if_late(c, now)
@@ -350,7 +350,7 @@ class LoadBalancer:
         """Return the candidate with the fewest calls in flight; suspects last, ties at random."""
         best, least = candidates[0], (True, True, math.inf, 1.0)
         for c in candidates:
-            in_flight = (c.in_flight + 1) * penalties.get(c.node, 1.0)
+            in_flight = (c.in_flight + 1) * penalties.get(c.node_id, 1.0)
             score = (c.is_gossip_suspect, self.is_suspect(c, now), in_flight, self._random.random())
             if score < least:
                 best, least = c, score
@@ -360,8 +360,8 @@ class LoadBalancer:
         """Return the candidates with the newest reports and some random ones, perhaps repeated."""
         recent = reversed(self._by_node.values())
         if candidates is not self.candidates:
-            among = {candidate.node: None for candidate in candidates}
-            recent = (c for c in recent if c.node in among)
+            among = {candidate.node_id: None for candidate in candidates}
+            recent = (c for c in recent if c.node_id in among)
         explored = (self._random.choice(candidates) for _ in range(EXPLORED))
         return [*islice(recent, RECENT), *explored]
 
@@ -370,9 +370,9 @@ class LoadBalancer:
     ) -> Candidate:
         """Return the next candidate by node id, so that filters do not disturb the order."""
         among = self._preferred(candidates, now)
-        after = [c for c in among if c.node > self._last_node] or among
-        best = min(after, key=lambda c: c.node)
-        self._last_node = best.node
+        after = [c for c in among if c.node_id > self._last_node] or among
+        best = min(after, key=lambda c: c.node_id)
+        self._last_node = best.node_id
         return best
 
     def at_random(
@@ -395,7 +395,7 @@ class LoadBalancer:
         among = self._preferred(candidates, now)
         bound = max(IN_FLIGHT_MIN, IN_FLIGHT_RATIO * sum(c.in_flight for c in among) / len(among))
         free = [c for c in among if c.in_flight <= bound]
-        return max(free, key=lambda c: u64(f"{key}{c.node}".encode()))
+        return max(free, key=lambda c: u64(f"{key}{c.node_id}".encode()))
 
     def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
         """Return the candidates that are not suspect, else those that gossip trusts, else all."""
@@ -404,11 +404,11 @@ class LoadBalancer:
 
     def check(self) -> None:
         """Assert all invariants."""
-        assert {c.node for c in self.candidates} == self._by_node.keys()
+        assert {c.node_id for c in self.candidates} == self._by_node.keys()
         assert self.callers >= 1
         assert 0.0 <= self._queue_mean <= QUEUE_MAX
         for candidate in self.candidates:
-            assert self._by_node[candidate.node] is candidate
+            assert self._by_node[candidate.node_id] is candidate
             candidate.check()
 
 

@@ -80,7 +80,7 @@ class FailureReports:
 
     def add(self, service: str, candidate: Candidate) -> None:
         """Report an instance that has failed again, unless enough others do."""
-        hash = _hash(service, candidate.node)
+        hash = _hash(service, candidate.node_id)
         if hash in self._others and hash not in self._announced:
             return
         now = self._clock.now()

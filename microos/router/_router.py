@@ -242,7 +242,7 @@ class Router(Handle):
             zones = [advert_of(member).zone for member in alive]
             in_region = sum(is_in_region(zone, self._zone) for zone in zones)
             self._callers_in_zone = max(1, zones.count(self._zone)) / max(1, in_region)
-        others = [member for member in alive if member.node_id != self._kernel.node]
+        others = [member for member in alive if member.node_id != self._kernel.node_id]
         self._reports.read(others)
         for view in self._services.values():
             self._update(view)
@@ -272,7 +272,9 @@ class Router(Handle):
         self._evict_idle_endpoint()
         view = self._services.get(service)
         if view is None:
-            view = self._services[service] = ServiceView(service, self._kernel.node, self._random)
+            view = self._services[service] = ServiceView(
+                service, self._kernel.node_id, self._random
+            )
             view.reason = self._kernel.readiness.reason
             view.was_known = service in self._known
             view.services = self._known
@@ -317,14 +319,14 @@ def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
     return [
         InstanceStatistics(
             service=view.service,
-            node=candidate.node,
+            node=candidate.node_id,
             in_flight=candidate.in_flight,
             suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
             breakers={
-                endpoint.name: endpoint.circuits.states()[candidate.node]
+                endpoint.name: endpoint.circuits.states()[candidate.node_id]
                 for _, endpoint in sorted(view.endpoints.items())
-                if endpoint.circuits is not None and candidate.node in endpoint.circuits.states()
+                if endpoint.circuits is not None and candidate.node_id in endpoint.circuits.states()
             },
         )
-        for candidate in sorted(view.pool.candidates, key=lambda candidate: candidate.node)
+        for candidate in sorted(view.pool.candidates, key=lambda candidate: candidate.node_id)
     ]

@@ -142,7 +142,7 @@ class Routes(Handle):
         """Return whether this node compares the versions."""
         members = self._kernel.members.all()
         alive = [m.node_id for m in members if m.state is MemberState.ALIVE and not m.is_client]
-        return min(alive, default="") == self._kernel.node
+        return min(alive, default="") == self._kernel.node_id
 
     async def _serve_outcomes(self, call: IncomingCall) -> bytes:
         return encode(self._router._outcomes())

@@ -170,7 +170,7 @@ class ServiceView:
         """Assert all invariants."""
         self.pool.check()
         self.budget.check()
-        assert all(candidate.node in self.instances for candidate in self.pool.candidates)
+        assert all(candidate.node_id in self.instances for candidate in self.pool.candidates)
         for endpoint in self.endpoints.values():
             if endpoint.circuits is not None:
                 endpoint.circuits.check()
@@ -271,8 +271,8 @@ class EndpointView:
         any instance may have it that has not refused it.
         """
         service, instances = self.view.pool.candidates, self.view.instances
-        able = [c for c in service if c.node not in self._unimplemented]
-        found = [c for c in able if self._function in instances[c.node].endpoints] or able
+        able = [c for c in service if c.node_id not in self._unimplemented]
+        found = [c for c in able if self._function in instances[c.node_id].endpoints] or able
         # Return the same tuple if it has all instances, because the pick compares it by identity.
         return tuple(found) if 0 < len(found) < len(service) else service
 
@@ -300,7 +300,7 @@ class EndpointView:
     @property
     def is_missing(self) -> bool:
         """Whether every instance has refused the endpoint."""
-        return all(candidate.node in self._unimplemented for candidate in self.candidates)
+        return all(candidate.node_id in self._unimplemented for candidate in self.candidates)
 
     def missing_endpoint_error(self) -> RejectedError:
         """Return the error for an endpoint that no instance has."""
@@ -361,15 +361,15 @@ class EndpointView:
                 raise self._circuit_open_error(circuits.retry_after(candidates, now))
             penalties = circuits.penalties(now)
         if tried:
-            usable = [c for c in usable if c.node not in drained]
+            usable = [c for c in usable if c.node_id not in drained]
             if not usable:
                 return None
         unhealthy = self.view.unhealthy
         if unhealthy:
             usable = self._without_critical(usable, tried)
         if tried:
-            untried = [c for c in usable if c.node not in tried]
-            usable = untried or [c for c in usable if tried[c.node]] or usable
+            untried = [c for c in usable if c.node_id not in tried]
+            usable = untried or [c for c in usable if tried[c.node_id]] or usable
         if len(usable) == 1:
             return usable[0]
         if key is not None:
@@ -378,7 +378,7 @@ class EndpointView:
             usable = self._nearest(usable, self.view.near, now)
         if unhealthy and self._random.random() >= WARNING_SHARE:
             # So an instance with a warning gets half of its usual share.
-            usable = [c for c in usable if unhealthy.get(c.node) != "warning"] or usable
+            usable = [c for c in usable if unhealthy.get(c.node_id) != "warning"] or usable
         return self._pick(usable, now, penalties)
 
     def _selected_or_fallback(
@@ -393,14 +393,14 @@ class EndpointView:
             selected = self.selected(only)
             usable = selected if self.circuits is None else self.circuits.usable(selected, now)
             avoided: Mapping[str, object] = drained if only.keeps_retries else tried
-            if any(self._is_healthy(c) and c.node not in avoided for c in usable):
+            if any(self._is_healthy(c) and c.node_id not in avoided for c in usable):
                 return selected
             only = only.fallback
         return self.selected(only)
 
     def _is_healthy(self, candidate: Candidate) -> bool:
         """Return whether an instance passes its checks, and gossip does not suspect its node."""
-        is_critical = self.view.unhealthy.get(candidate.node) == "critical"
+        is_critical = self.view.unhealthy.get(candidate.node_id) == "critical"
         return not (is_critical or candidate.is_gossip_suspect)
 
     def _nearest(
@@ -415,9 +415,9 @@ class EndpointView:
         found = [
             c
             for c in candidates
-            if c.node in near.region and not (c.is_gossip_suspect or pool.is_suspect(c, now))
+            if c.node_id in near.region and not (c.is_gossip_suspect or pool.is_suspect(c, now))
         ]
-        return [c for c in found if (c.node in near.zone) is stays] or found or candidates
+        return [c for c in found if (c.node_id in near.zone) is stays] or found or candidates
 
     def may_call(self, candidate: Candidate, now: float) -> bool:
         """Return whether an instance is known, and its circuit breaker lets a call through."""
@@ -431,9 +431,11 @@ class EndpointView:
         """Leave out instances that fail a check, unless all others were tried without an answer."""
         unhealthy = self.view.unhealthy
         others = [
-            c for c in candidates if unhealthy.get(c.node) != "critical" and not c.is_gossip_suspect
+            c
+            for c in candidates
+            if unhealthy.get(c.node_id) != "critical" and not c.is_gossip_suspect
         ]
-        return candidates if all(tried.get(c.node) is False for c in others) else others
+        return candidates if all(tried.get(c.node_id) is False for c in others) else others
 
     def _no_instance_error(self) -> NoMemberError:
         if self.view.was_known:
@@ -457,10 +459,10 @@ class EndpointView:
         if only is None:
             return self.candidates
         instances = self.view.instances
-        return tuple(c for c in self.candidates if only.includes(instances[c.node]))
+        return tuple(c for c in self.candidates if only.includes(instances[c.node_id]))
 
     def _no_match_error(self, only: InstanceSelector) -> NoMemberError:
-        instances = (self.view.instances[candidate.node] for candidate in self.candidates)
+        instances = (self.view.instances[candidate.node_id] for candidate in self.candidates)
         found = sorted(instances, key=lambda instance: instance.name)
         listed = []
         for i in found[:NAMES_MAX]:
@@ -488,27 +490,27 @@ class CallAttempt:
 
     __slots__ = (
         *("_candidate", "_endpoint", "_is_settled", "_number", "_permit", "_pool"),
-        *("instance", "node", "since"),
+        *("instance", "node_id", "since"),
     )
 
     def __init__(self, endpoint: EndpointView, candidate: Candidate, now: float) -> None:
         self._pool = endpoint.view.pool
         self._endpoint = endpoint
         self._candidate = candidate
-        self.node = candidate.node
-        self.instance = endpoint.view.instances[candidate.node]
+        self.node_id = candidate.node_id
+        self.instance = endpoint.view.instances[candidate.node_id]
         self.since = now
         self._number = self._pool.sent(candidate, endpoint.pace, now)
         circuits = endpoint.circuits
         self._permit: CircuitPermit | None = (
-            None if circuits is None else circuits.begin(candidate.node, now)
+            None if circuits is None else circuits.begin(candidate.node_id, now)
         )
         self._is_settled = False
 
     @property
     def is_orphaned(self) -> bool:
         """Whether the instance has left the catalog since the request was sent."""
-        return self.node not in self._endpoint.view.instances
+        return self.node_id not in self._endpoint.view.instances
 
     def record_response(self, load: LoadReport | None, now: float) -> None:
         """Record the result."""

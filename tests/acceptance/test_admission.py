@@ -736,7 +736,7 @@ def test_no_member_can_pose_as_another() -> None:
         counters = cluster[1]._kernel.runtime.counters
 
         # Links: a certificate with the id of another member, and one of a command line.
-        connection = await dial_as(cluster, honest.node, 2)
+        connection = await dial_as(cluster, honest.node_id, 2)
         await connection.stream.send_all(link_frame(honest.transport._hello()))
         await connection.first_bytes()
         assert await connection.message() == Bye("identity")
@@ -759,12 +759,12 @@ def test_no_member_can_pose_as_another() -> None:
 
         # Locks: a command in the session of another member.
         leader = cluster[cluster.leader()]
-        assert leader.id != thief.node
+        assert leader.id != thief.node_id
         await cluster[2].config.set("limits", 1)
         async with cluster[1].sync.lock("ledger", ttl=30.0) as lease:
             assert isinstance(thief.log.group, MemberGroup)
             sessions = thief.log.group.machines.sessions().items()
-            own = next(id for id, info in sessions if info.node_id == thief.node)
+            own = next(id for id, info in sessions if info.node_id == thief.node_id)
             others = [id for id, info in sessions if info.node_id == cluster[1].id]
             commands = [
                 encode(LogCommand(0, id, 1000 + number, 0, encode(CloseSession(other))))

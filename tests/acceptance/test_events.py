@@ -22,7 +22,7 @@ from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableE
 from microos.event._log import EventLog
 from microos.event._record import PARTITIONS, Event, key_hash
 from microos.event._subscriber import EventsExpired
-from microos.raft.notes import SnapshotRestored
+from microos.raft.diagnostics import SnapshotRestored
 from microos.service._service import Service
 from microos.service._serving import HandlerCall, Proceed
 from microos.settings import Settings

@@ -14,8 +14,8 @@ from microos._base.hashing import label_hash
 from microos._base.types import parse_address
 from microos._net import wire
 from microos.errors import LeaseLostError
-from microos.gossip.notes import MemberDied, MemberSuspected
-from microos.raft.notes import BecameLeader
+from microos.gossip.diagnostics import MemberDied, MemberSuspected
+from microos.raft.diagnostics import BecameLeader
 from microos.settings import Settings
 from tests.admin.messages import Request
 from tests.sim.scenario import Cluster, run_cluster

@@ -62,7 +62,7 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
                 if picking:
                     found = endpoint.choose(float(number), tried={}, drained={})
                     assert found is not None
-                    picked[found.node] = None
+                    picked[found.node_id] = None
                 await cluster.sleep(0.01)
             frames[0] = counted.total()
 

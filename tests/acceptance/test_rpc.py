@@ -13,8 +13,8 @@ import microos
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId
+from microos._net.diagnostics import LinkLost
 from microos._net.link import PROBE_WAIT, SILENCE
-from microos._net.notes import LinkLost
 from microos.errors import (
     ConflictError,
     LeaseLostError,

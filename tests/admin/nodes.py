@@ -458,7 +458,7 @@ async def serving(
     sealer = None
     if key is not None:
         sealer = TlsContext(
-            Keyring((key,), label), label=label, name="a", node=me.node, entropy=os.urandom
+            Keyring((key,), label), label=label, name="a", node=me.node_id, entropy=os.urandom
         )
     errors: list[Exception] = []
     links = LinkManager(

@@ -19,8 +19,8 @@ from microos._base.types import Address, BootId, NodeId
 from microos._cli.daemon import main
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import DiagnosticConverter
+from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberUpdated
 from microos.gossip.members import MemberState
-from microos.gossip.notes import MemberDied, MemberJoined, MemberRefuted, MemberUpdated
 from microos.log._formats import ConsoleFormatter, EcsFormatter, record_of_node
 from microos.log._output import LogOutput, StandardStream
 from microos.settings import Settings

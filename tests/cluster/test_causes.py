@@ -12,18 +12,18 @@ import pytest
 import trio
 
 from microos._base.types import Address
-from microos._cluster.notes import (
+from microos._cluster.diagnostics import (
     DiskFull,
     DiskWritable,
     NodeNotReady,
     NodeReady,
     OtherClusterRejected,
 )
-from microos._net.notes import DuplicateNodeId
+from microos._net.diagnostics import DuplicateNodeId
 from microos._node.open import open_in_runtime
 from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError, StorageError
-from microos.ring.notes import ReplicasLost
+from microos.ring.diagnostics import ReplicasLost
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from microos._base.limits import MIB
 from microos._cluster.consensus.storage import SnapshotFailed
-from microos._cluster.notes import DiskFull
+from microos._cluster.diagnostics import DiskFull
 from microos._storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError
-from microos.raft.notes import BecameLeader
+from microos.raft.diagnostics import BecameLeader
 from microos.settings import RaftSettings, Settings
 from tests.sim.scenario import Cluster, run_cluster
 

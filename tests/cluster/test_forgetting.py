@@ -77,7 +77,7 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
             for _ in range(8):
                 with pytest.raises(MicroosError):
                     deadline = kernel.runtime.clock.now() + 0.2
-                    await kernel.calls.attempt(victim._kernel.node, "x.y", b"", deadline)
+                    await kernel.calls.attempt(victim._kernel.node_id, "x.y", b"", deadline)
                 await cluster.sleep(0.5)
             cluster.machines[2].platter = type(cluster.machines[2].platter)()
         await cluster.sleep(60.0)

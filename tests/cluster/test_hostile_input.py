@@ -29,10 +29,10 @@ from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.session_expiry import KeepAliveRequest, KeepAliveResponse
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.consensus.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.diagnostics import InternalError
 from microos._cluster.formation.epochs import CONFIRM
 from microos._cluster.formation.join import STATE_CLUSTER
 from microos._cluster.membership.driver import CHANGE_INTERVAL, MANY_MEMBERS
-from microos._cluster.notes import InternalError
 from microos._net.wire import Channel
 from microos._storage.snapshot import encode_snapshot
 from microos._telemetry.span import Span
@@ -94,24 +94,24 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             command = encode(LogCommand(0, 0, 1, 0, encode(ExpireSessions(sessions))))
             deadline = faulty.runtime.clock.now() + 1.0
             with pytest.raises(RejectedError):
-                await faulty.calls.attempt(leader.node, SUBMIT, command, deadline)
+                await faulty.calls.attempt(leader.node_id, SUBMIT, command, deadline)
             most = (1 << 64) - 1  # The owner's next commands would be refused as repetitions.
             foreign = encode(LogCommand(1, sessions[0], most, most - 1, b""))
             with pytest.raises(RejectedError, match="session"):
-                await faulty.calls.attempt(leader.node, SUBMIT, foreign, deadline)
+                await faulty.calls.attempt(leader.node_id, SUBMIT, foreign, deadline)
             proposal = pack_for_epoch(1, encode(ProposeRequest(Term(1), (command,))))
             with pytest.raises(RemoteProtocolError):
-                leader.transport._frame(Channel.RAFT, faulty.node, faulty.local.boot, proposal)
+                leader.transport._frame(Channel.RAFT, faulty.node_id, faulty.local.boot, proposal)
 
             # Neither can it keep one alive, or say that it has ended.
             answers: list[KeepAliveResponse] = []
             assert isinstance(faulty.log.group, MemberGroup)
             faulty.log.group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
             keep_alive = encode(KeepAliveRequest(1, sessions))
-            leader.transport._frame(Channel.SESSION, faulty.node, faulty.local.boot, keep_alive)
-            group.sessions._sent[7] = 0.0, leader.node
+            leader.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, keep_alive)
+            group.sessions._sent[7] = 0.0, leader.node_id
             answer = encode(KeepAliveResponse(7, (), sessions))
-            owner.transport._frame(Channel.SESSION, faulty.node, faulty.local.boot, answer)
+            owner.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, answer)
 
             await cluster.sleep(1.0)  # This would be cancelled.
             assert {*sessions} <= {*group.machines.sessions()}
@@ -189,7 +189,9 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
                 )
         await cluster.sleep(1.0)
         await follower.config.set("shop", 1)
-        refused = [n.what.node_id for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)]
+        refused = [
+            n.what.node_id for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)
+        ]
         assert refused == ([] if fault == "configuration" else [leader.id])
 
     run_cluster(scenario, nodes=3)

@@ -17,18 +17,18 @@ from microos._cluster.consensus.driver import RaftDriver
 from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.requests import PendingCommand
 from microos._cluster.consensus.sessions import SUBMIT
-from microos._cluster.notes import LogQuarantined, StorageFailed
-from microos._net.notes import ForeignTraffic
+from microos._cluster.diagnostics import LogQuarantined, StorageFailed
+from microos._net.diagnostics import ForeignTraffic
 from microos._node.open import open_in_runtime
 from microos.config._config import ConfigItem
 from microos.config._machine import ConfigMachine
 from microos.config._messages import PutDocument
 from microos.errors import LeaseLostError, LimitError, MicroosError, UnavailableError
 from microos.gossip import members
-from microos.gossip.notes import MemberDied
+from microos.gossip.diagnostics import MemberDied
+from microos.raft.diagnostics import SnapshotRestored
 from microos.raft.entry import LogCommand
-from microos.raft.notes import SnapshotRestored
-from microos.ring.notes import RingEpochProposed
+from microos.ring.diagnostics import RingEpochProposed
 from microos.settings import RaftSettings, Settings
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
@@ -575,7 +575,9 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
         async def send() -> None:
             deadline = faulty.runtime.clock.now() + 2.0
             try:
-                await faulty.calls.attempt(cluster[leader]._kernel.node, SUBMIT, command, deadline)
+                await faulty.calls.attempt(
+                    cluster[leader]._kernel.node_id, SUBMIT, command, deadline
+                )
                 outcomes.append("done")
             except MicroosError as error:
                 outcomes.append(type(error).__name__)
@@ -735,7 +737,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
 def test_errors_of_calls_contain_the_names_of_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        there, here = cluster[1]._kernel.node, cluster[0]._kernel
+        there, here = cluster[1]._kernel.node_id, cluster[0]._kernel
         cluster.crash(1)
         await cluster.sleep(0.1)
         with pytest.raises(UnavailableError, match="no link to n1 "):

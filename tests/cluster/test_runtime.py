@@ -7,7 +7,7 @@ import logging
 import pytest
 
 import microos
-from microos._cluster.notes import NodeReady
+from microos._cluster.diagnostics import NodeReady
 from microos.settings import Settings
 
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._cluster.notes import HandoverIncomplete, InMemoryDataDropped
+from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped
 from microos.errors import NoQuorumError
 from microos.event import _machine as machine
 from microos.event._replication import EventsUnavailable

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.errors import LimitError, RejectedError
-from microos.gossip import notes
+from microos.gossip import diagnostics
 from microos.gossip.core import Gossip
 from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState, SavedMember
 from microos.gossip.messages import (
@@ -133,7 +133,7 @@ def test_accusation_is_refuted_directly_to_the_accuser() -> None:
     answer = sent_messages(effects, to="a")[0]
     assert isinstance(answer, AliveUpdate)
     assert answer.incarnation == WALL + 1
-    assert notes.SelfAccused(NodeId("a"), Incarnation(WALL + 1)) in effects.notes
+    assert diagnostics.SelfAccused(NodeId("a"), Incarnation(WALL + 1)) in effects.notes
     assert node.score == 1
 
 
@@ -171,7 +171,7 @@ def test_ping_for_another_process_is_answered_with_nack_and_alive() -> None:
     nack, own_alive = sent_messages(node.take(), to="a")[:2]
     assert nack == PingNack(5, NackReason.NOT_ME)
     assert isinstance(own_alive, AliveUpdate)
-    assert own_alive.node == ME.node_id
+    assert own_alive.node_id == ME.node_id
 
 
 def probe_of(node: Gossip, other: str, until: float) -> tuple[Ping, float]:
@@ -197,10 +197,12 @@ def test_silent_member_becomes_suspect_and_then_dead() -> None:
 
     observed = [note for step in effects for note in step.notes]
     assert [
-        type(n) for n in observed if isinstance(n, notes.MemberSuspected | notes.MemberDied)
+        type(n)
+        for n in observed
+        if isinstance(n, diagnostics.MemberSuspected | diagnostics.MemberDied)
     ] == [
-        notes.MemberSuspected,
-        notes.MemberDied,
+        diagnostics.MemberSuspected,
+        diagnostics.MemberDied,
     ]
     assert state(node, "a").state is MemberState.DEAD
 
@@ -255,7 +257,7 @@ def test_probe_of_the_old_process_does_not_accuse_the_new_one() -> None:
     node.receive(alive("a", 20, boot=500), sender("a", boot=500), now + 0.1)
     observed = [n for effects in run(node, now + 0.95) for n in effects.notes]
 
-    assert notes.MemberRestarted(NodeId("a"), BootId(ord("a")), BootId(500)) in observed
+    assert diagnostics.MemberRestarted(NodeId("a"), BootId(ord("a")), BootId(500)) in observed
     assert state(node, "a").state is MemberState.ALIVE
 
 
@@ -264,7 +266,7 @@ def test_new_address_of_a_member_is_accepted_at_once() -> None:
 
     node.receive(alive("a", 11, port=9), sender("a"), 0.1)
 
-    moved = notes.MemberMoved(NodeId("a"), address("a"), Address("10.0.0.2", 9))
+    moved = diagnostics.MemberMoved(NodeId("a"), address("a"), Address("10.0.0.2", 9))
     assert moved in node.take().notes
     assert state(node, "a").address.port == 9
 
@@ -285,7 +287,7 @@ def test_in_a_cluster_of_two_refused_dials_prove_a_death_within_a_quarter_second
     refuse_dial(node, "a", 0.153)
     observed = [note for effects in run(node, 0.36) for note in effects.notes]
 
-    assert notes.MemberDied(NodeId("a"), BootId(ord("a")), True) in observed
+    assert diagnostics.MemberDied(NodeId("a"), BootId(ord("a")), True) in observed
 
 
 def test_in_a_cluster_of_three_one_accuser_cannot_prove_a_death() -> None:
@@ -323,7 +325,12 @@ def test_join_is_answered_with_the_whole_table() -> None:
 
     [answer] = [m for to, m in node.take().streams if isinstance(m, PushPull) and to == "c"]
     assert not answer.wants
-    assert {r.node for r in answer.records if isinstance(r, AliveUpdate)} == {"me", "a", "b", "c"}
+    assert {r.node_id for r in answer.records if isinstance(r, AliveUpdate)} == {
+        "me",
+        "a",
+        "b",
+        "c",
+    }
 
 
 def test_join_with_a_name_in_use_is_refused() -> None:
@@ -341,7 +348,7 @@ def test_refused_join_is_noted_once_with_the_seed_that_refused() -> None:
     node = core()
     seed = address("a")
     node.join([seed], 0.0)
-    refused: list[notes.JoinRejected] = []
+    refused: list[diagnostics.JoinRejected] = []
 
     for attempt in range(3):
         now = 10.0 * attempt
@@ -349,11 +356,13 @@ def test_refused_join_is_noted_once_with_the_seed_that_refused() -> None:
         node.receive(DialCompleted(seed, NodeId("a"), BootId(9), "ok"), None, now)
         refuse = JoinRejection("name", "10.0.0.2", ord("b"))
         node.receive(refuse, sender("a", boot=9, link=True), now)
-        refused += [note for note in node.take().notes if isinstance(note, notes.JoinRejected)]
+        refused += [
+            note for note in node.take().notes if isinstance(note, diagnostics.JoinRejected)
+        ]
         [answer] = node.seeds_missing().values()
         assert answer == JoinOutcome("rejected:name", NodeId("a"), address("b"))
 
-    assert refused == [notes.JoinRejected("name", NodeId("a"), seed)]
+    assert refused == [diagnostics.JoinRejected("name", NodeId("a"), seed)]
 
 
 def test_messages_of_another_cluster_are_not_merged() -> None:
@@ -367,7 +376,7 @@ def test_messages_of_another_cluster_are_not_merged() -> None:
     effects = node.take()
     assert (NodeId("c"), JoinRejection("other_cluster")) in effects.streams
     assert [member.node_id for member in node.members()] == ["a", "me"]
-    assert len([n for n in effects.notes if isinstance(n, notes.ClusterMismatch)]) == 2
+    assert len([n for n in effects.notes if isinstance(n, diagnostics.ClusterMismatch)]) == 2
 
 
 def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_names_another() -> None:
@@ -440,7 +449,7 @@ def test_member_that_others_have_lost_is_first_suspected() -> None:
     assert state(node, "a").state is MemberState.SUSPECT
 
     found = [note for effects in run(node, 30.0) for note in effects.notes]
-    assert notes.MemberDied in map(type, found)
+    assert diagnostics.MemberDied in map(type, found)
 
 
 def test_node_that_has_stalled_believes_in_a_death_at_once() -> None:
@@ -472,7 +481,7 @@ def test_leave_ends_with_its_ack_and_the_node_can_join_again() -> None:
 
     assert effects.persist is not None
     assert [member.node_id for member in effects.persist.members] == ["a"]
-    assert notes.LeaveCompleted(1) in node.take().notes
+    assert diagnostics.LeaveCompleted(1) in node.take().notes
     node.join([address("a")], 0.2)
     assert state(node, "me").state is MemberState.ALIVE
     assert state(node, "me").incarnation == WALL + 2
@@ -485,7 +494,7 @@ def test_leave_without_ack_ends_by_timeout() -> None:
     node.leave(0.1)
     observed = [n for effects in run(node, 1.2) for n in effects.notes]
 
-    assert notes.LeaveCompleted(0) in observed
+    assert diagnostics.LeaveCompleted(0) in observed
 
 
 def test_stall_causes_no_accusations() -> None:
@@ -497,7 +506,7 @@ def test_stall_causes_no_accusations() -> None:
     node.wake(60.0)
     effects = node.take()
 
-    assert [type(n) for n in effects.notes] == [notes.GossipStalled]
+    assert [type(n) for n in effects.notes] == [diagnostics.GossipStalled]
     assert {member.state for member in node.members()} == {MemberState.ALIVE, MemberState.SUSPECT}
     assert state(node, "b").state is MemberState.SUSPECT
 
@@ -580,7 +589,7 @@ def test_tombstones_expire() -> None:
 
     observed = [n for effects in run(node, 4.2) for n in effects.notes]
 
-    assert notes.MemberReaped(NodeId("a")) in observed
+    assert diagnostics.MemberReaped(NodeId("a")) in observed
     assert [member.node_id for member in node.members()] == ["me"]
 
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Address, BootId, Incarnation, NodeId
-from microos.gossip import notes
+from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.suspicion import timeout
 from tests.gossip.network import Simulation
@@ -71,7 +71,7 @@ def test_swim_3_1_indirect_probes_reach_a_member_behind_one_broken_path() -> Non
     sim.sever(nodes[0], nodes[1])
     sim.run(60.0)
 
-    assert not sim.notes(notes.MemberDied)
+    assert not sim.notes(diagnostics.MemberDied)
     assert sim.agree()
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.core import Gossip
+from microos.gossip.diagnostics import SelfAccused
 from microos.gossip.members import MEMBERS_MAX, LocalMember, MemberState
 from microos.gossip.messages import (
     PAGE_BYTES,
@@ -43,7 +44,6 @@ from microos.gossip.messages import (
     UserState,
     decode_datagram,
 )
-from microos.gossip.notes import SelfAccused
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
 from tests.gossip.network import Simulation, address, member, present

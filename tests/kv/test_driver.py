@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from microos._base.codec import encode
-from microos._cluster.notes import InternalError
+from microos._cluster.diagnostics import InternalError
 from microos.errors import ConflictError, MicroosError, NoQuorumError
 from microos.kv._driver import StoreDriver
 from microos.ring.entry import version_of, visible_version_of

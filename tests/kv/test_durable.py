@@ -11,7 +11,7 @@ import trio
 import microos
 from microos import ConflictError, LimitError, RejectedError, Settings
 from microos._base import limits
-from microos._cluster.notes import InMemoryDataDropped
+from microos._cluster.diagnostics import InMemoryDataDropped
 from microos.kv._bucket import Bucket
 from tests.acceptance.test_client import start_client
 from tests.kv.test_handover import noted

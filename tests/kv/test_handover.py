@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._cluster.notes import HandoverIncomplete, InMemoryDataDropped, NodeDraining
+from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped, NodeDraining
 from microos.errors import LimitError, NoQuorumError
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
@@ -111,7 +111,7 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
 def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_replaced() -> None:
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 4)
-        crashed = cluster[3]._kernel.node
+        crashed = cluster[3]._kernel.node_id
         cluster.crash(3)
         await start(cluster, 4)
 

@@ -7,7 +7,7 @@ import trio
 
 from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError
-from microos.ring.notes import OwnersDecommissioned, ReplicasLost
+from microos.ring.diagnostics import OwnersDecommissioned, ReplicasLost
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 

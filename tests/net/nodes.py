@@ -10,11 +10,11 @@ import trio
 from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
+from microos._net.diagnostics import ForeignTraffic, LinkLost, LinkNote, LinkUp
 from microos._net.handshake import Hello
 from microos._net.link import PeerLink
 from microos._net.links import LinkManager
 from microos._net.network import ByteStream, Network
-from microos._net.notes import ForeignTraffic, LinkLost, LinkNote, LinkUp
 from microos._net.tls import TlsContext
 from microos._net.wire import Channel
 from microos._security.keyring import Keyring

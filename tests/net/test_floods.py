@@ -11,9 +11,9 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import Address
+from microos._net.diagnostics import FilesExhausted
 from microos._net.links import ACCEPT_BACKOFF, FOREIGN_INTERVAL, SOURCES_MAX
 from microos._net.network import ByteStream
-from microos._net.notes import FilesExhausted
 from tests.net.nodes import Simulation, until
 
 

@@ -15,11 +15,11 @@ from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
+from microos._net.diagnostics import DuplicateNodeId
 from microos._net.handshake import Bye, Hello, LinkProbe, UseLink, link_frame
 from microos._net.link import CONTROL_FRAMES_MAX
 from microos._net.links import HANDSHAKE_TIMEOUT
 from microos._net.network import ByteStream
-from microos._net.notes import DuplicateNodeId
 from microos._net.system import SystemNetwork
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until

@@ -15,8 +15,8 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.statistics import link_queues
+from microos._net.diagnostics import DialFailed, LinkLost, LinkUp
 from microos._net.links import DIAL_TIMEOUT
-from microos._net.notes import DialFailed, LinkLost, LinkUp
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 from tests.net.nodes import LATENCY, Node, Simulation, until

@@ -8,6 +8,7 @@ from trio.testing import MockClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
+from microos._net.diagnostics import LinkUp
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
@@ -19,7 +20,6 @@ from microos._net.handshake import (
     link_frame,
 )
 from microos._net.link import SUSPECT_PROBE_WAIT
-from microos._net.notes import LinkUp
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until
 
@@ -37,8 +37,8 @@ class ScriptedPeer:
     async def accept(self, node: Node) -> HandshakeConnection:
         """Let `node` dial this peer; return the connection after its `UseLink`."""
         self._listener = await self.host.listen(Address("127.0.0.1", 0))
-        self.sim.addresses[self.hello.node] = self._listener.address
-        assert node.links.send(self.hello.node, Channel.RAFT, b"a reason to dial")
+        self.sim.addresses[self.hello.node_id] = self._listener.address
+        assert node.links.send(self.hello.node_id, Channel.RAFT, b"a reason to dial")
         connection = await self.shake_hands()
         assert await connection.message() == UseLink()
         return connection
@@ -91,7 +91,7 @@ async def test_larger_boot_id_closes_its_own_connection(
 
     dialled = await peer.dial(node)
     await until(lambda: node.open_links[0].inbound)
-    node.links.send(peer.hello.node, Channel.RAFT, b"over the other")
+    node.links.send(peer.hello.node_id, Channel.RAFT, b"over the other")
 
     assert await received(accepted) == [Bye("duplicate")]
     assert await received(dialled) == [b"over the other"]
@@ -122,7 +122,7 @@ async def test_smaller_boot_id_keeps_its_own_connection(
     dialled = await peer.dial(node)
     await trio.sleep(0.1)
 
-    node.links.send(peer.hello.node, Channel.RAFT, b"over ours")
+    node.links.send(peer.hello.node_id, Channel.RAFT, b"over ours")
 
     assert await received(accepted) == [b"a reason to dial", LinkProbe(1), b"over ours"]
     assert await received(dialled) == []
@@ -139,7 +139,7 @@ async def test_spare_connection_replaces_a_broken_link(
 
     accepted.stream.abort()
     await trio.sleep(0.1)
-    node.links.send(peer.hello.node, Channel.RAFT, b"over the spare")
+    node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
 
     assert await received(dialled) == [b"over the spare"]
     assert [type(note) for note in node.notes] == [LinkUp]
@@ -154,7 +154,7 @@ async def test_link_lost_by_the_other_side_is_replaced_at_once(
     dialled = await peer.dial(node)
     await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
 
-    node.links.send(peer.hello.node, Channel.RAFT, b"over the spare")
+    node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
 
     assert await received(dialled) == [b"over the spare"]
     assert node.connections == 1
@@ -170,11 +170,11 @@ async def test_silent_link_is_reset_once_its_peer_keeps_responding_on_new_connec
     with trio.fail_after(60.0):
         await peer.shake_hands()
         await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
-        assert node.links.is_linked(peer.hello.node)  # It may have become busy just now.
+        assert node.links.is_linked(peer.hello.node_id)  # It may have become busy just now.
         await peer.shake_hands()
         await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
 
-    assert not node.links.is_linked(peer.hello.node)
+    assert not node.links.is_linked(peer.hello.node_id)
 
 
 async def test_second_connection_of_one_side_replaces_the_first(
@@ -186,7 +186,7 @@ async def test_second_connection_of_one_side_replaces_the_first(
     second = await peer.dial(node)
     await trio.sleep(0.1)
 
-    node.links.send(peer.hello.node, Channel.RAFT, b"over the second")
+    node.links.send(peer.hello.node_id, Channel.RAFT, b"over the second")
 
     assert await received(second) == [b"over the second"]
     assert await received(first) == []

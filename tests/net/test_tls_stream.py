@@ -104,7 +104,7 @@ async def test_nodes_with_the_same_key_authenticate_each_other(autojump_clock: M
 
     assert isinstance(a, TlsStream)
     assert isinstance(b, TlsStream)
-    assert (a.node, b.node) == ("n2", "n1")
+    assert (a.node_id, b.node_id) == ("n2", "n1")
 
 
 async def test_certificates_do_not_expire(
@@ -122,7 +122,7 @@ async def test_command_line_is_authenticated_without_a_node_id(autojump_clock: M
     _, b = await handshake(tls(certificates.CONTROL).dial(), tls("n2").accept())
 
     assert isinstance(b, TlsStream)
-    assert b.node == ""
+    assert b.node_id == ""
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft.core import Raft
+from microos.raft.diagnostics import BecameLeader, Note
 from microos.raft.effects import ProposalAppended, RaftEffects, ReadReady
 from microos.raft.election import ElectionRole
 from microos.raft.entry import (
@@ -41,7 +42,6 @@ from microos.raft.messages import (
     VoteResponse,
     decode_message,
 )
-from microos.raft.notes import BecameLeader, Note
 from microos.raft.progress import FollowerProgress
 from microos.settings import RaftSettings
 

@@ -12,6 +12,7 @@ from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.core import Raft
+from microos.raft.diagnostics import DiskStalled, LateWake, SteppedDown
 from microos.raft.effects import ProposalDropped, ProposalForwarded, ProposalRejected, RaftEffects
 from microos.raft.election import ElectionRole
 from microos.raft.entry import (
@@ -44,7 +45,6 @@ from microos.raft.messages import (
     VoteResponse,
     decode_message,
 )
-from microos.raft.notes import DiskStalled, LateWake, SteppedDown
 from microos.raft.progress import ProgressState
 from microos.settings import RaftSettings
 from tests.raft.network import (

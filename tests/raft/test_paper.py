@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Index, NodeId, Term
+from microos.raft.diagnostics import BecameLeader, SteppedDown
 from microos.raft.election import ElectionRole
 from microos.raft.entry import EntryKind, HardState
 from microos.raft.messages import AppendRequest, AppendResponse, VoteRequest, VoteResponse
-from microos.raft.notes import BecameLeader, SteppedDown
 from tests.raft.network import E, Network, core, drain, entries, node
 
 

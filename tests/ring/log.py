@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from microos._base.types import BootId, Incarnation, NodeId, Revision
+from microos.ring.diagnostics import RingDiagnostic
 from microos.ring.epochs import (
     ProposeRingEpoch,
     RingCommand,
@@ -15,7 +16,6 @@ from microos.ring.epochs import (
     SettleSlots,
     apply,
 )
-from microos.ring.notes import RingDiagnostic
 from microos.ring.placement import PlacementCache, digest
 from microos.ring.ring import SLOTS, ReplicaOwner, RingMember, slot_set
 

@@ -15,6 +15,14 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.errors import RemoteProtocolError
+from microos.ring.diagnostics import (
+    OwnersDecommissioned,
+    ReplicasLost,
+    RingEpochProposed,
+    RingPaused,
+    RingResumed,
+    SlotsSettled,
+)
 from microos.ring.epochs import (
     DecommissionOwners,
     DecommissionReason,
@@ -29,14 +37,6 @@ from microos.ring.epochs import (
     decode_command,
     decode_state,
     encode_state,
-)
-from microos.ring.notes import (
-    OwnersDecommissioned,
-    ReplicasLost,
-    RingEpochProposed,
-    RingPaused,
-    RingResumed,
-    SlotsSettled,
 )
 from microos.ring.placement import PlacementCache, digest, placement_table
 from microos.ring.ring import SLOTS, ReplicaOwner, ReplicaSet, RingMember, slot_set, slots_in

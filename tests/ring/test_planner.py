@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from microos._base.types import BootId, Incarnation, NodeId, Revision
+from microos.ring.diagnostics import PlannerDiagnostic, ReplicasLost, RingRemovalsHeld
 from microos.ring.epochs import (
     DecommissionOwners,
     PauseRing,
@@ -23,7 +24,6 @@ from microos.ring.epochs import (
     RingTransition,
     SettleSlots,
 )
-from microos.ring.notes import PlannerDiagnostic, ReplicasLost, RingRemovalsHeld
 from microos.ring.planner import (
     PROBATION,
     REMOVAL_WINDOW,

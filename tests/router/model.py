@@ -148,7 +148,7 @@ class Model:
             self.refused += 1
             return
         assert candidate is not None
-        number = int(candidate.node, 16)
+        number = int(candidate.node_id, 16)
         self.picked[number] += 1
         request = Request(self.now, demand, number, CallAttempt(endpoint, candidate, self.now))
         self._schedule(self.now + ONE_WAY, lambda: self._receive(request))

@@ -55,7 +55,7 @@ class Service:
             self.circuits.check()
 
     def usable(self) -> Sequence[str]:
-        return [instance.node for instance in self.circuits.usable(self.nodes, self.now)]
+        return [instance.node_id for instance in self.circuits.usable(self.nodes, self.now)]
 
     def state(self, number: int = 0) -> str:
         return self.circuits.states()[f"n{number}"]
@@ -385,13 +385,13 @@ def test_the_rules_hold_in_random_schedules(
         states = service.circuits.states()
         usable = service.usable()
         closed = [
-            n.node
+            n.node_id
             for n in service.nodes
-            if states.get(n.node, CircuitState.CLOSED) == CircuitState.CLOSED
+            if states.get(n.node_id, CircuitState.CLOSED) == CircuitState.CLOSED
         ]
         assert set(closed) <= set(usable)
-        opened = [n for n in service.nodes if states.get(n.node) == CircuitState.OPEN]
-        excluded = [n for n in opened if n.node not in usable]
+        opened = [n for n in service.nodes if states.get(n.node_id) == CircuitState.OPEN]
+        excluded = [n for n in opened if n.node_id not in usable]
         assert not closed or len(excluded) <= eject * len(service.nodes)
         if not usable:
             assert 0.0 < service.circuits.retry_after(service.nodes, service.now) <= 45.0

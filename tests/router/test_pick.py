@@ -40,7 +40,7 @@ class Instances:
         self.now = 100.0
 
     def __getitem__(self, number: int) -> Candidate:
-        return next(c for c in self.pool.candidates if c.node == name(number))
+        return next(c for c in self.pool.candidates if c.node_id == name(number))
 
     def answer(self, number: int, *, queue: int = 0, service: float = 0.01, cap: int = 1) -> None:
         load = LoadReport(queue, int(service * 1e6), cap)
@@ -52,7 +52,7 @@ class Instances:
     def pick(self, penalties: dict[str, float] | None = None) -> int:
         found = self.pool.least_load(self.pool.candidates, self.now, penalties or NO_PENALTIES)
         self.pool.check()
-        return int(found.node, 16)
+        return int(found.node_id, 16)
 
     def picks(self, times: int = 400) -> Counter[int]:
         return Counter(self.pick() for _ in range(times))
@@ -358,12 +358,14 @@ def test_of_many_candidates_those_with_new_reports_and_random_ones_are_scored() 
 
 def test_only_the_given_candidates_are_picked_among_many() -> None:
     instances = after_answers(100)
-    some = [c for c in instances.pool.candidates if int(c.node, 16) % 2]
+    some = [c for c in instances.pool.candidates if int(c.node_id, 16) % 2]
     assert len(some) > CANDIDATES_MAX
 
-    found = {instances.pool.least_load(some, instances.now, NO_PENALTIES).node for _ in range(400)}
+    found = {
+        instances.pool.least_load(some, instances.now, NO_PENALTIES).node_id for _ in range(400)
+    }
 
-    assert found <= {c.node for c in some}
+    assert found <= {c.node_id for c in some}
 
 
 def test_each_caller_uses_its_own_subset_of_very_many_instances() -> None:
@@ -371,7 +373,7 @@ def test_each_caller_uses_its_own_subset_of_very_many_instances() -> None:
     for caller in range(20):
         instances = Instances(SUBSET_ABOVE + 1, caller=name(caller))
         assert len(instances.pool.candidates) == SUBSET
-        subsets.append({c.node for c in instances.pool.candidates})
+        subsets.append({c.node_id for c in instances.pool.candidates})
 
     used = Counter(node for subset in subsets for node in subset)
     assert len(used) > 0.98 * SUBSET_ABOVE
@@ -389,7 +391,7 @@ def test_sync_removes_only_the_instances_that_are_gone() -> None:
     instances.pool.ended(gone, number)
     instances.pool.check()
     assert instances[1].reported_at == instances.now
-    assert [c.node for c in instances.pool.candidates] == [name(1), name(3)]
+    assert [c.node_id for c in instances.pool.candidates] == [name(1), name(3)]
 
 
 # The other picks.
@@ -400,7 +402,7 @@ def test_round_robin_picks_the_instances_in_turn() -> None:
 
     def turn(*numbers: int) -> int:
         candidates = [instances[n] for n in numbers]
-        return int(instances.pool.round_robin(candidates, instances.now, NO_PENALTIES).node, 16)
+        return int(instances.pool.round_robin(candidates, instances.now, NO_PENALTIES).node_id, 16)
 
     assert [turn(0, 1, 2) for _ in range(5)] == [0, 1, 2, 0, 1]
     assert [turn(0, 1) for _ in range(3)] == [0, 1, 0]
@@ -412,7 +414,7 @@ def test_the_random_pick_is_uniform() -> None:
     instances = Instances(4)
 
     found = Counter(
-        instances.pool.at_random(instances.pool.candidates, instances.now, NO_PENALTIES).node
+        instances.pool.at_random(instances.pool.candidates, instances.now, NO_PENALTIES).node_id
         for _ in range(4000)
     )
 
@@ -425,7 +427,7 @@ def test_only_the_keys_of_an_instance_that_leaves_move() -> None:
     def places(instances: Instances) -> dict[str, str]:
         candidates = instances.pool.candidates
         keys = (f"key-{n}" for n in range(1000))
-        return {key: instances.pool.by_key(candidates, instances.now, key).node for key in keys}
+        return {key: instances.pool.by_key(candidates, instances.now, key).node_id for key in keys}
 
     before, after = places(ten), places(nine)
 

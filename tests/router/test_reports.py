@@ -103,7 +103,7 @@ class Caller:
         )
         for service, pool in self.pools.items():
             (instance,) = pool.candidates
-            is_reported = self.reports.failing(service, [instance.node])
+            is_reported = self.reports.failing(service, [instance.node_id])
             if not is_reported and not pool.is_suspect(instance, self.sim.now):
                 pool.failed(instance, self.sim.now)
 

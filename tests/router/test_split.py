@@ -81,7 +81,7 @@ def test_a_call_that_selects_instances_leaves_those_of_other_calls_unchanged(
             assert selection.fallback is None
             continue
         assert found is not None
-        matches = selection.includes(endpoint.view.instances[found.node])
+        matches = selection.includes(endpoint.view.instances[found.node_id])
         assert matches or (selection.fallback and not endpoint.selected(selection))
         calls += 1
 
@@ -111,7 +111,7 @@ def test_a_split_call_avoids_a_version_whose_checks_fail() -> None:
     found = endpoint.choose(0.0, only=only, tried={}, drained={})
 
     assert found is not None
-    assert endpoint.view.instances[found.node].version == "1"
+    assert endpoint.view.instances[found.node_id].version == "1"
 
 
 def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
@@ -120,10 +120,10 @@ def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
     first = endpoint.choose(0.0, only=only, tried={}, drained={})
     assert first is not None
 
-    second = endpoint.choose(0.0, only=only, tried={first.node: False}, drained={})
+    second = endpoint.choose(0.0, only=only, tried={first.node_id: False}, drained={})
 
     assert second is not None
-    assert endpoint.view.instances[second.node].version == "1"
+    assert endpoint.view.instances[second.node_id].version == "1"
 
 
 def test_a_retry_does_not_reach_a_version_without_calls_while_another_is_usable() -> None:
@@ -134,7 +134,7 @@ def test_a_retry_does_not_reach_a_version_without_calls_while_another_is_usable(
     def second() -> str:
         found = endpoint.choose(0.0, only=only, tried={old.node: False}, drained={})
         assert found is not None
-        return endpoint.view.instances[found.node].version
+        return endpoint.view.instances[found.node_id].version
 
     assert second() == "1"
     endpoint.view.sync([msgspec.structs.replace(old, health="critical"), new], callers=1)

@@ -55,7 +55,7 @@ class Shop:
         found = self.buy.choose(self.now, key=key, tried=names, drained={})
         self.view.check()
         assert found is not None
-        return int(found.node, 16)
+        return int(found.node_id, 16)
 
     def attempt(self, number: int, outcome: UnavailableError | RejectedError | LoadReport) -> None:
         attempt = CallAttempt(self.buy, self.view.pool.candidates[number], self.now)

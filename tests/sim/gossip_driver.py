@@ -13,7 +13,7 @@ from typing import Protocol
 
 from microos._base.types import Address, NodeId
 from microos._cluster.membership.driver import GossipDriver
-from microos._net.notes import DialResult
+from microos._net.diagnostics import DialResult
 from microos._net.wire import Channel
 from microos.gossip.core import Gossip
 from microos.gossip.members import LocalMember, MemberFile

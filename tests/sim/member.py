@@ -111,7 +111,9 @@ class Member:
                 await self.host.wait(SECOND // 10)
 
     async def _open(self, disk: Disk) -> None:
-        identity = DirectoryIdentity(node=self.host.id, cluster=CLUSTER, epoch=EPOCH, label="sim")
+        identity = DirectoryIdentity(
+            node_id=self.host.id, cluster=CLUSTER, epoch=EPOCH, label="sim"
+        )
         wal, loaded = await WriteAheadLog.open(
             disk, identity, segment_bytes=self._config.segment_bytes
         )

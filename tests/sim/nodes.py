@@ -14,7 +14,7 @@ import trio
 
 from microos._base.types import FencingToken, NodeId
 from microos._cluster.consensus.group import MemberGroup
-from microos._cluster.notes import HandoverIncomplete, InternalError
+from microos._cluster.diagnostics import HandoverIncomplete, InternalError
 from microos._node.node import Node
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk

@@ -24,7 +24,7 @@ from microos.raft.entry import (
 
 ME = NodeId("1" * 32)
 OTHER = NodeId("2" * 32)
-IDENTITY = DirectoryIdentity(node=ME, cluster=b"c" * 16, epoch=1)
+IDENTITY = DirectoryIdentity(node_id=ME, cluster=b"c" * 16, epoch=1)
 SEGMENT = 2048
 
 

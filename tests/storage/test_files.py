@@ -98,7 +98,7 @@ async def test_identity_round_trips() -> None:
     ("content", "reason"),
     [
         (b"no identity", "damaged"),
-        (encode(msgspec.structs.replace(IDENTITY, node="short")), "damaged"),
+        (encode(msgspec.structs.replace(IDENTITY, node_id="short")), "damaged"),
         (encode(msgspec.structs.replace(IDENTITY, format=FORMAT - 1)), "foreign"),
         (encode(msgspec.structs.replace(IDENTITY, format=FORMAT + 1)), "foreign"),
     ],
@@ -128,7 +128,7 @@ async def test_quarantines_are_numbered() -> None:
 
 
 async def test_quarantine_ends_only_with_a_new_identity() -> None:
-    new = DirectoryIdentity(node=OTHER)
+    new = DirectoryIdentity(node_id=OTHER)
     for operation_index in range(20):
         platter = MemoryDisk()
         platter.restore(LOGS)

@@ -146,7 +146,7 @@ def test_header_round_trips() -> None:
 
     assert header is not None
     assert (header.sequence, header.previous, header.salt) == (7, 0x1234, SALT)
-    assert (header.node, header.cluster, header.epoch) == (IDENTITY.node, IDENTITY.cluster, 1)
+    assert (header.node, header.cluster, header.epoch) == (IDENTITY.node_id, IDENTITY.cluster, 1)
 
 
 @pytest.mark.parametrize("offset", range(64))

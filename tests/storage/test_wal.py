@@ -555,8 +555,8 @@ async def test_quarantined_log_needs_a_new_identity() -> None:
     assert await quarantine(disk) == 1
     with pytest.raises(CorruptionError, match="quarantined"):
         await opened(disk)
-    await save_identity(disk, msgspec.structs.replace(IDENTITY, node=OTHER))
-    _, loaded = await WriteAheadLog.open(disk, msgspec.structs.replace(IDENTITY, node=OTHER))
+    await save_identity(disk, msgspec.structs.replace(IDENTITY, node_id=OTHER))
+    _, loaded = await WriteAheadLog.open(disk, msgspec.structs.replace(IDENTITY, node_id=OTHER))
 
     assert state_of(loaded) == State()
     assert f"quarantine-1-{segment_name(1)}" in await disk.names()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from microos._base.types import BootId, NodeId, Revision
 from microos._telemetry.log_record import record_of
+from microos.raft.diagnostics import ConfigurationChanged
 from microos.raft.entry import Configuration
-from microos.raft.notes import ConfigurationChanged
-from microos.ring.notes import ReplicasLost
+from microos.ring.diagnostics import ReplicasLost
 from microos.ring.ring import ReplicaOwner
 
 

@@ -140,13 +140,13 @@ class Admission:
         version = self.keys.secrets.version
         self.keys.apply_registry()
         for member in self.keys.members.values():
-            if member.revoked and member.node == self._node:
+            if member.revoked and member.node_id == self._node:
                 self.keys.fault = REJECTIONS["revoked"]
             elif member.revoked:
-                self._shut_out(member.node)
-                if member.node not in self._revoked:
-                    self._revoked[member.node] = None
-                    self._runtime.observe("cluster", MemberRevoked(member.node, member.name))
+                self._shut_out(member.node_id)
+                if member.node_id not in self._revoked:
+                    self._revoked[member.node_id] = None
+                    self._runtime.observe("cluster", MemberRevoked(member.node_id, member.name))
         self._must_save = True
         self._awake.set()
         if self.keys.secrets.version > version:
@@ -272,7 +272,7 @@ class Admission:
         if not isinstance(ask, AdmissionRequest) or ask.member.key[:32] != connection.certified_key:
             raise RemoteProtocolError("expected Admit with the key of its sender, found another")
         member = ask.member
-        known = self.keys.members.get(member.node)
+        known = self.keys.members.get(member.node_id)
         if known is None or (ask.token and known.key != member.key):
             # Strangers must not be able to fill the log.
             if ask.token:
@@ -295,7 +295,7 @@ class Admission:
                 return Bye(error.reason)
             except MicroosError:
                 return Bye("no_quorum")
-        known = self.keys.members.get(member.node)
+        known = self.keys.members.get(member.node_id)
         if known is None or known.key != member.key:
             return Bye("unregistered")
         if known.revoked:
@@ -400,7 +400,7 @@ class Admission:
         """Get the present traffic key, because this node may have missed its replacement."""
         trusted = {member.key[:32] for member in self.keys.members.values() if not member.revoked}
         former = (
-            member.address for member in self.keys.members.values() if member.node != self._node
+            member.address for member in self.keys.members.values() if member.node_id != self._node
         )
         for address in dict.fromkeys([*self._addresses(), *former]):
             try:

@@ -163,7 +163,7 @@ async def request_admission(
         with runtime.clock.timeout_at(runtime.clock.now() + timeout):
             connection = HandshakeConnection(await runtime.network.dial(address))
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
-            sealer = admission_tls(runtime, label, ask.member.node, private)
+            sealer = admission_tls(runtime, label, ask.member.node_id, private)
             await connection.seal(sealer.dial(), runtime.clock)
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
@@ -189,7 +189,9 @@ async def request_admission(
     raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")
 
 
-def admission_tls(runtime: Runtime, label: str, node_id: NodeId, private: bytes) -> TlsSessionFactory:
+def admission_tls(
+    runtime: Runtime, label: str, node_id: NodeId, private: bytes
+) -> TlsSessionFactory:
     """Return TLS whose certificates prove only the key of their sender."""
     from microos._net.tls import TlsContext  # Loads OpenSSL.
 

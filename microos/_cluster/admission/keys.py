@@ -79,7 +79,7 @@ class ClusterKeys:
         Args:
             key: The public key in its certificate.
         """
-        member = self.members.get(hello.node)
+        member = self.members.get(hello.node_id)
         if member is None:
             return "unregistered"
         if member.revoked:
@@ -147,7 +147,7 @@ class ClusterKeys:
             members = tuple(self.registry.members.values())
             told = msgspec.structs.replace(told, changes=changes, members=members)
             self.credentials = msgspec.structs.replace(self.credentials, cluster=told)
-        self.members = {member.node: member for member in told.members}
+        self.members = {member.node_id: member for member in told.members}
 
     def _replace_key(self, cluster: AdmissionResponse) -> None:
         """Use another traffic key soon, and forget the previous one a little later."""

@@ -191,7 +191,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                     return
                 self._add(member, about)
                 self.key_number, self.key_time = 1, _unix_time(about)
-                self.copies[member.node] = sealed
+                self.copies[member.node_id] = sealed
             case CreateJoinToken() if not self.members:
                 raise RejectedError("the cluster has no members yet")
             case CreateJoinToken(about, digest, services, lifetime, uses):
@@ -203,8 +203,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             case RegisterMember(about, b"", member):
                 former = [m for m in self.members.values() if m.key == member.key]
                 if not former or any(m.revoked for m in former):
-                    raise _denial("unregistered", f"node {member.node} is not a member")
-                self._add(msgspec.structs.replace(former[0], node=member.node), about)
+                    raise _denial("unregistered", f"node {member.node_id} is not a member")
+                self._add(msgspec.structs.replace(former[0], node=member.node_id), about)
             case RegisterMember():
                 self._join(command, now)
             case RotateTrafficKey():
@@ -218,9 +218,9 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
 
     def _join(self, command: RegisterMember, now: int) -> None:
         digest, member = hashlib.sha256(command.secret).digest(), command.member
-        token, known = self.tokens.get(digest), self.members.get(member.node)
+        token, known = self.tokens.get(digest), self.members.get(member.node_id)
         if known is not None and known.revoked:
-            raise _denial("revoked", f"node {member.node} was revoked")
+            raise _denial("revoked", f"node {member.node_id} was revoked")
         if known is not None and (known.key, known.token) == (member.key, digest):
             return  # The node has repeated its request.
         if token is None:
@@ -235,8 +235,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         self._log(command.about, "admit machine", member.name, str(member.address))
 
     def _add(self, member: RegisteredMember, about: AuditContext) -> None:
-        if member.node in self.members:
-            raise _denial("identity", f"node {member.node} is registered with another key")
+        if member.node_id in self.members:
+            raise _denial("identity", f"node {member.node_id} is registered with another key")
         if not is_valid_hello(member.address):
             raise RejectedError("expected a valid address")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
@@ -246,7 +246,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             if not oldest.revoked:
                 raise _denial("full", f"{len(self.members)} members are registered")
             present.remove(oldest)
-        self.members = {each.node: each for each in present}
+        self.members = {each.node_id: each for each in present}
 
     def _rotate(self, command: RotateTrafficKey) -> None:
         remaining = self.remaining(without=command.revoked)
@@ -280,7 +280,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         return _RegistryState(members, tokens, *key, self.changes, self.audit.snapshot())
 
     def load(self, state: _RegistryState) -> None:
-        self.members = {member.node: member for member in state.members}
+        self.members = {member.node_id: member for member in state.members}
         self.tokens = {token.digest: token for token in state.tokens}
         self.key_number, self.key_time = state.number, state.time
         self.copies, self.secrets = state.copies, state.secrets

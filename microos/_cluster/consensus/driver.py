@@ -44,6 +44,7 @@ from microos.errors import (
 )
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
+from microos.raft.diagnostics import BecameLeader, LeaderChanged, Note
 from microos.raft.effects import RaftEffects
 from microos.raft.entry import (
     BatchPersisted,
@@ -63,7 +64,6 @@ from microos.raft.messages import (
     Message,
     pack_for_epoch,
 )
-from microos.raft.notes import BecameLeader, LeaderChanged, Note
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import RaftSettings
 

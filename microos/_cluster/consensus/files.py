@@ -19,7 +19,7 @@ import trio
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.notes import LogQuarantined
+from microos._cluster.diagnostics import LogQuarantined
 from microos._cluster.runtime import Runtime
 from microos._storage.files import (
     CorruptionError,
@@ -165,7 +165,7 @@ class NodeFiles:
 
         A crash leaves either the old epoch or the new one.
         """
-        voters = (self.identity.node,)
+        voters = (self.identity.node_id,)
         configuration = machines.configuration = Configuration(voters=voters)
         mark = SnapshotMark(machines.applied, Term(1), configuration, machines.time)
         state = encode_snapshot(mark, machines.snapshot())
@@ -182,7 +182,7 @@ class NodeFiles:
         snapshot: tuple[bytes, ...] = ()
         if mark is not None:
             snapshot = await read_snapshot(self._disk, mark)
-        elif self.identity.node in cluster.voters:
+        elif self.identity.node_id in cluster.voters:
             mark, snapshot = await self._first_state(cluster)
             hard_state = HardState(Term(1), NodeId(""), mark.index)
             await self._begin(wal, hard_state, mark, snapshot)
@@ -216,7 +216,7 @@ class NodeFiles:
 
 def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> DirectoryIdentity:
     node_id = NodeId(runtime.entropy(16).hex())
-    return DirectoryIdentity(node=node_id, cluster=cluster, epoch=epoch, label=label)
+    return DirectoryIdentity(node_id=node_id, cluster=cluster, epoch=epoch, label=label)
 
 
 async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMachine:

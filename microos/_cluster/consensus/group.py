@@ -26,15 +26,15 @@ from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SessionManager
 from microos._cluster.consensus.snapshots import SnapshotTransfers
 from microos._cluster.consensus.storage import RaftStorage, Storage
+from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.local_node import LocalNode
-from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import AccessDenied
 from microos.errors import NoQuorumError
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
+from microos.raft.diagnostics import BecameLeader, ConfigurationChanged, LeaderChanged, Note
 from microos.raft.entry import Configuration
-from microos.raft.notes import BecameLeader, ConfigurationChanged, LeaderChanged, Note
 
 
 class RaftStatus(NamedTuple):

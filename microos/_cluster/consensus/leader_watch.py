@@ -14,8 +14,8 @@ from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.tasks import NodeTasks
+from microos._net.diagnostics import LinkLost
 from microos._net.links import LinkManager
-from microos._net.notes import LinkLost
 from microos.raft.configuration import voters as all_voters
 
 REDIAL_TIMEOUT = 0.2

@@ -88,7 +88,7 @@ class MemberQuery(Generic[Q, R]):
             member = self._choose(prefer)
             until = min(deadline, self._clock.now() + self._wait + PATIENCE.delay(timeouts))
             try:
-                if member == kernel.node:
+                if member == kernel.node_id:
                     return await self._confirm_and_respond(request, until)
                 flags = LONG_POLL if self._wait else 0
                 body = encode(request)
@@ -105,11 +105,11 @@ class MemberQuery(Generic[Q, R]):
             await self._clock.sleep_until(now + RETRY_DELAY)
 
     def _choose(self, prefer: NodeId | None) -> NodeId:
-        kernel, own = self._kernel, [self._kernel.node] if self._kernel.log.is_local else []
+        kernel, own = self._kernel, [self._kernel.node_id] if self._kernel.log.is_local else []
         for choice in (prefer, *own, kernel.log.followed):
             if choice is not None and not self._chooser.is_avoided(choice):
                 return choice
-        return self._chooser.choose(kernel.members.with_log() + own) or kernel.node
+        return self._chooser.choose(kernel.members.with_log() + own) or kernel.node_id
 
     async def _serve(self, call: IncomingCall) -> bytes:
         request = self._decode_request(call.body)

@@ -32,16 +32,16 @@ from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.consensus.streamer import StateStreamer
-from microos._cluster.formation.epochs import EpochMonitor
-from microos._cluster.formation.join import ClusterFinder, announce_cluster, cluster_tag
-from microos._cluster.membership.ring import RingOwnership
-from microos._cluster.notes import (
+from microos._cluster.diagnostics import (
     ClusterEstablished,
     DiskFull,
     DiskWritable,
     NodeReady,
     StorageFailed,
 )
+from microos._cluster.formation.epochs import EpochMonitor
+from microos._cluster.formation.join import ClusterFinder, announce_cluster, cluster_tag
+from microos._cluster.membership.ring import RingOwnership
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._net.wire import Channel

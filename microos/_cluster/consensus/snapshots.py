@@ -123,7 +123,7 @@ class SnapshotTransfers:
             QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
         )
 
-    async def send(self, node: NodeId, message: InstallSnapshot) -> bool:
+    async def send(self, node_id: NodeId, message: InstallSnapshot) -> bool:
         """Send the snapshot of `message` to `node`; return whether it arrived as a whole."""
         try:
             data = await read_snapshot_bytes(self._disk, message.mark)
@@ -133,19 +133,19 @@ class SnapshotTransfers:
         outgoing = self._outgoing[transfer] = _OutgoingTransfer()
         try:
             offer = SnapshotOffer(transfer, message, len(data), xxh3(data))
-            self._send(node, Channel.SNAPSHOT, encode(offer))
-            return await self._stream(node, transfer, data, outgoing)
+            self._send(node_id, Channel.SNAPSHOT, encode(offer))
+            return await self._stream(node_id, transfer, data, outgoing)
         finally:
             del self._outgoing[transfer]
 
     async def _stream(
-        self, node: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
+        self, node_id: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
     ) -> bool:
         sent = 0
         while outgoing.got < len(data):
             while sent < min(len(data), outgoing.got + WINDOW * limits.SNAPSHOT_CHUNK):
                 piece = SnapshotPiece(transfer, sent, data[sent : sent + limits.SNAPSHOT_CHUNK])
-                if not self._send(node, Channel.SNAPSHOT, encode(piece)):
+                if not self._send(node_id, Channel.SNAPSHOT, encode(piece)):
                     return False
                 sent += len(piece.data)
             outgoing.moved = trio.Event()

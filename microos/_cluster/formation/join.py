@@ -18,11 +18,11 @@ import trio
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._base.types import Address, NodeId
+from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.formation.bootstrap import Bootstrapper, read_state
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.seeds import SeedResolver
-from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError

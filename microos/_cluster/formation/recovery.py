@@ -84,7 +84,7 @@ async def recover(
     remembered = await files.remembered()
     members = remembered.members if remembered is not None else ()
     names = {m.node_id: m.name for m in members}
-    names[files.identity.node] = "this node"
+    names[files.identity.node_id] = "this node"
     found = RecoveryReport(
         files.identity.cluster.hex(),
         log.epoch,

@@ -14,9 +14,9 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, OwnershipProposer
 from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.composite import MachineRestored
-from microos.raft.notes import BecameLeader, LeaderChanged
+from microos.raft.diagnostics import BecameLeader, LeaderChanged
+from microos.ring.diagnostics import OwnersDecommissioned, ReplicasLost
 from microos.ring.epochs import RingState
-from microos.ring.notes import OwnersDecommissioned, ReplicasLost
 from microos.ring.planner import InSyncReport
 from microos.ring.ring import ReplicaOwner, Ring
 

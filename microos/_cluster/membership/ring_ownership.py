@@ -28,6 +28,7 @@ from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
+from microos.ring.diagnostics import PlannerDiagnostic
 from microos.ring.epochs import (
     RingCommand,
     RingCommandRejected,
@@ -38,7 +39,6 @@ from microos.ring.epochs import (
     decode_state,
     encode_state,
 )
-from microos.ring.notes import PlannerDiagnostic
 from microos.ring.placement import PlacementCache
 from microos.ring.planner import InSyncReport, RingCommandFinished, RingMemberTable, RingPlanner
 from microos.ring.ring import Ring

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from microos._cluster.notes import HandoverIncomplete, InMemoryDataDropped, NodeDraining
+from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped, NodeDraining
 from microos.errors import ShutdownError
 from microos.settings import ShutdownSettings
 

@@ -28,7 +28,7 @@ from microos._cluster.shutdown.vote_handover import VoteHandover
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos.errors import ShutdownError
-from microos.gossip.notes import LeaveCompleted
+from microos.gossip.diagnostics import LeaveCompleted
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the handovers."""

@@ -19,9 +19,9 @@ from collections.abc import Mapping
 from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.quorum_probe import QuorumPong, QuorumProbe
+from microos._cluster.diagnostics import MajorityStopped
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.notes import MajorityStopped
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
 from microos.raft.autopilot import MemberHealth

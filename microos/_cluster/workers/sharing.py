@@ -21,9 +21,9 @@ from math import inf
 import trio
 
 from microos._base.types import Address, NodeId, parse_address
+from microos._cluster.diagnostics import DirectoryTakenOver, TakeoverFailed
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
-from microos._cluster.notes import DirectoryTakenOver, TakeoverFailed
 from microos._cluster.workers.siblings import (
     REPLACEMENT_STARTUP,
     Siblings,
@@ -76,7 +76,7 @@ class DirectorySharing:
         """Connect this process's own node to its siblings, for as long as it runs."""
         is_observer = own.settings.raft.observer
         try:
-            await self._siblings.publish([own.local.address], own.node, is_observer=is_observer)
+            await self._siblings.publish([own.local.address], own.node_id, is_observer=is_observer)
         except OSError as error:
             raise StorageError(
                 f"can't register this worker in {self._siblings.directory}: {error}; "
@@ -132,7 +132,7 @@ class DirectorySharing:
         try:
             with suppress(OSError):  # The member still dials the siblings itself.
                 addresses = [own.local.address, member.local.address]
-                await self._siblings.publish(addresses, own.node, is_observer=True)
+                await self._siblings.publish(addresses, own.node_id, is_observer=True)
             await self._follow_siblings(member)
         finally:
             await self._look_for_successor(member)

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from microos._cluster.diagnostics import NodeNotReady
 from microos._cluster.formation.join import BootstrappedAlone
-from microos._cluster.notes import NodeNotReady
 from microos._security.keyring import format_key
 from microos.errors import NoQuorumError
 from microos.gossip.members import MemberState, listed_members

@@ -19,6 +19,7 @@ from microos._cluster.membership.ring_ownership import (
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import CommandRejected
+from microos.ring.diagnostics import PlannerDiagnostic, RingEpochProposed, RingRemovalsHeld
 from microos.ring.epochs import (
     PauseRing,
     ResumeRing,
@@ -27,7 +28,6 @@ from microos.ring.epochs import (
     RingState,
     SettleSlots,
 )
-from microos.ring.notes import PlannerDiagnostic, RingEpochProposed, RingRemovalsHeld
 from microos.ring.planner import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOTS, Ring, slot_set
 from microos.settings import RingSettings

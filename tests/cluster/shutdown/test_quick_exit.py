@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._cluster.notes import HandoverIncomplete, MajorityStopped
+from microos._cluster.diagnostics import HandoverIncomplete, MajorityStopped
 from microos.errors import MicroosError
 from microos.service._service import Service
 from microos.settings import Settings

@@ -17,9 +17,9 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from microos._base.hashing import xxh3
-from microos._cluster.notes import ClusterEstablished
-from microos.gossip.notes import MemberDied
-from microos.raft.notes import BecameLeader, CommitAdvanced
+from microos._cluster.diagnostics import ClusterEstablished
+from microos.gossip.diagnostics import MemberDied
+from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.settings import GossipSettings
 from microos.testing._sim.machine import NodeMachine
 from microos.testing._sim.simulation import Simulation

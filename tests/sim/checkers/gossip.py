@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from microos._base.types import NodeId
+from microos.gossip.diagnostics import MemberDied
 from microos.gossip.members import MemberState
-from microos.gossip.notes import MemberDied
 from microos.testing._sim.simulation import Simulation
 from tests.sim.gossip_driver import SimGossipDriver
 

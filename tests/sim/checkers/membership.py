@@ -9,7 +9,7 @@ a partition has healed.
 from __future__ import annotations
 
 from microos._base.types import NodeId
-from microos.gossip.notes import (
+from microos.gossip.diagnostics import (
     MemberDied,
     MemberJoined,
     MemberLeft,

@@ -27,8 +27,8 @@ from microos.kv._durable_machine import DurableMachine, DurableNames
 from microos.kv._losses import DataLossMachine
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
+from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.raft.entry import RaftEntry
-from microos.raft.notes import BecameLeader, CommitAdvanced
 from microos.ring.core import StoreCore
 from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC

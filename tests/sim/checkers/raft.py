@@ -16,10 +16,10 @@ from microos._base.types import Index, NodeId, Term
 from microos._storage.recovery import RecoveredLog
 from microos.raft.composite import ApplyResult, CompositeMachine
 from microos.raft.core import Raft
+from microos.raft.diagnostics import BecameLeader, CommitAdvanced, ConfigurationChanged, Note
 from microos.raft.election import ElectionRole
 from microos.raft.entry import Configuration, HardState, PersistBatch, RaftEntry, SnapshotMark
 from microos.raft.messages import AppendResponse, Message, VoteRequest, VoteResponse
-from microos.raft.notes import BecameLeader, CommitAdvanced, ConfigurationChanged, Note
 from microos.testing._sim.simulation import Simulation
 from tests.sim.host import Host
 
