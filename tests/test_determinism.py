@@ -73,12 +73,11 @@ EXEMPT = {
     "_cli/": ("*", "a program: arguments, terminal, signals"),
     "_admin/output.py": ("local_time", "formats a given time for the command line"),
     "_admin/parameters.py": ("parse_time", "runs in the command line"),
-    "_admin/operations/config.py": ("_parse_age", "runs in the command line"),
     "_admin/registry.py": (
         "_operations operations _run_typing_imports",
         "declarations, which are the same for all nodes of a process",
     ),
-    "_admin/doctor.py": ("_utc", "formats a given time"),
+    "_admin/doctor.py": ("_format_utc", "formats a given time"),
     "_admin/operations/node_statistics.py": ("_rights", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),

@@ -66,7 +66,7 @@ TIMEOUT_GRACE = 1.0
 """Extra time that the client waits, so that the more precise error of the node arrives [s]."""
 
 
-class ControlClient(AbstractContextManager["Client"]):
+class ControlClient(AbstractContextManager["ControlClient"]):
     """One connection to one node. A context manager."""
 
     def __init__(
@@ -226,7 +226,7 @@ class ControlClient(AbstractContextManager["Client"]):
         )
 
 
-class ControlStream(AbstractContextManager["Stream"], Iterator[Any]):
+class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
     """The values of a running request: a context manager and an iterator."""
 
     def __init__(self, client: ControlClient, operation: str, request: int) -> None:

@@ -188,7 +188,7 @@ def test_an_invalid_address_is_rejected() -> None:
 def test_a_missing_answer_is_uncertain_only_for_changes(
     monkeypatch: pytest.MonkeyPatch, verb: str, error: type[Exception]
 ) -> None:
-    monkeypatch.setattr(client_module, "GRACE", 0.01)
+    monkeypatch.setattr(client_module, "TIMEOUT_GRACE", 0.01)
     server = ForeignServer(b"")
 
     with (

@@ -17,7 +17,7 @@ from microos.sync._lock import LEADERS
 def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, answer: Any) -> list[str]:
     """Return what a shell suggests if the node gives this answer."""
     node = SimpleNamespace(client=lambda: nullcontext(SimpleNamespace(call=lambda verb: answer)))
-    monkeypatch.setattr(completion, "Target", lambda *_: node)
+    monkeypatch.setattr(completion, "CommandTarget", lambda *_: node)
     return complete(click.Context(click.Command("get")), click.Argument(["name"]), "")
 
 
