@@ -145,7 +145,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         ring, store = node.kv._ring(), node.kv.statistics()
         lacking, memory = store.under_replicated, store.bytes_kept / store.bytes_max
         is_paused = bool(ring.paused)
-        owners = {owner.node_id for owner in ring.holdings if owner not in ring.gone}
+        owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
         groups = tuple(await node.event.groups())
     except MicroosError as error:
         fault = str(error)

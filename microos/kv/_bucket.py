@@ -7,7 +7,7 @@
 | level | write acknowledged by | read answered by | during a network partition |
 |---|---|---|---|
 | `quorum` (default) | a majority of owners | a majority, the newest wins | one side at most works |
-| `one` | one owner, sent to all | one owner | both sides work, merged afterwards |
+| `consistency_one` | one owner, sent to all | one owner | both sides work, merged afterwards |
 
 Writes with `if_absent` or `if_version` are linearizable, whichever node they come from.
 
@@ -106,7 +106,7 @@ class Bucket(Handle, Generic[T]):
         self.name = name
         """The name of the bucket."""
         self._ttl = _validate_ttl(ttl)
-        self._level = _validate_consistency(consistency)
+        self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
         self._codec: Codec[T] = codec_of(type, f"bucket {name!r}")
 
@@ -132,11 +132,14 @@ class Bucket(Handle, Generic[T]):
             RejectedError: The stored value is not of this bucket's type.
             TypeError: An argument has the wrong type.
         """
-        one, wait = self._is_one(consistency), self._wait(timeout)
-        entry = await in_node(self._read(_encode_key(key), one, wait))
+        consistency_one, wait = (
+            self._is_consistency_one(consistency),
+            self._resolve_timeout(timeout),
+        )
+        entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         if entry is None or is_tombstone(entry):
             return None
-        return self._decoded(key, value_of(entry))
+        return self._decode_value(key, value_of(entry))
 
     @in_caller
     async def read(
@@ -150,8 +153,11 @@ class Bucket(Handle, Generic[T]):
 
         Raises the same errors as `get`.
         """
-        one, wait = self._is_one(consistency), self._wait(timeout)
-        entry = await in_node(self._read(_encode_key(key), one, wait))
+        consistency_one, wait = (
+            self._is_consistency_one(consistency),
+            self._resolve_timeout(timeout),
+        )
+        entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         return self._item(key, entry)
 
     async def exists(
@@ -162,7 +168,9 @@ class Bucket(Handle, Generic[T]):
         timeout: float | None = None,
     ) -> bool:
         """Return whether `key` has a value. Raises the same errors as `get`."""
-        entry = await self._read(_encode_key(key), self._is_one(consistency), self._wait(timeout))
+        entry = await self._read(
+            _encode_key(key), self._is_consistency_one(consistency), self._resolve_timeout(timeout)
+        )
         return entry is not None and not is_tombstone(entry)
 
     @in_caller
@@ -184,15 +192,18 @@ class Bucket(Handle, Generic[T]):
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, found {keys!r}; use get for one key")
         names = {key: _encode_key(key) for key in keys}
-        one, wait = self._is_one(consistency), self._wait(timeout)
-        found = await in_node(self._read_values(names, one, wait))
-        return {key: self._decoded(key, data) for key, data in found}
+        consistency_one, wait = (
+            self._is_consistency_one(consistency),
+            self._resolve_timeout(timeout),
+        )
+        found = await in_node(self._read_values(names, consistency_one, wait))
+        return {key: self._decode_value(key, data) for key, data in found}
 
     async def _read_values(
-        self, names: Mapping[K, bytes], one: bool, wait: float
+        self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:
         """Return the keys that have a value, each with its encoded value."""
-        entries = await self._read_all(list(names.values()), one, wait)
+        entries = await self._read_all(list(names.values()), consistency_one, wait)
         return [
             (key, value_of(entry))
             for key, entry in zip(names, entries, strict=True)
@@ -222,7 +233,7 @@ class Bucket(Handle, Generic[T]):
             after: Only keys after this one, to continue an earlier iteration.
             timeout: Seconds to wait for each batch of keys; `kv.timeout` by default.
         """
-        as_text, wait = isinstance(prefix, str), self._wait(timeout)
+        as_strings, wait = isinstance(prefix, str), self._resolve_timeout(timeout)
         start = _encode_key(prefix) if prefix else b""
 
         page = KeyPage([], False)
@@ -233,15 +244,15 @@ class Bucket(Handle, Generic[T]):
                 page = await self._find(start, last, wait)
             # A server returns all its names at once. Their values may not fit into the memory.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
-            keys: Any = [self._text_of(name) for name in names] if as_text else names
+            keys: Any = [self._decode_key(name) for name in names] if as_strings else names
             by_key = dict(zip(keys, names, strict=True))
-            found = await self._read_values(by_key, self._is_one(None), wait)
+            found = await self._read_values(by_key, self._is_consistency_one(None), wait)
             page = KeyPage(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 
-        return Scan(read_page, b"" if after is None else _encode_key(after), self._decoded)
+        return Scan(read_page, b"" if after is None else _encode_key(after), self._decode_value)
 
-    def _text_of(self, key: bytes) -> str:
+    def _decode_key(self, key: bytes) -> str:
         try:
             return key.decode()
         except UnicodeDecodeError as error:
@@ -260,19 +271,19 @@ class Bucket(Handle, Generic[T]):
         data = _encode_key(key)
         read = partial(self._read, data, False, self._timeout)
         wait_for_newer = partial(self._wait_for_newer, data)
-        return KeyWatch(read, wait_for_newer, self._pause, partial(self._item, key))
+        return KeyWatch(read, wait_for_newer, self._sleep, partial(self._item, key))
 
     def _item(self, key: str | bytes, entry: bytes | None) -> Item[T] | None:
         if entry is None or is_tombstone(entry):
             return None
-        left = expiry_of(entry)
+        ttl_ms = expiry_of(entry)
         return Item(
-            self._decoded(key, value_of(entry)),
+            self._decode_value(key, value_of(entry)),
             version_to_int(visible_version_of(entry)),
-            left / 1000.0 if left else None,
+            ttl_ms / 1000.0 if ttl_ms else None,
         )
 
-    def _decoded(self, key: str | bytes, data: bytes) -> T:
+    def _decode_value(self, key: str | bytes, data: bytes) -> T:
         try:
             return self._codec.decode(data)
         except InvalidValueError as error:
@@ -283,7 +294,7 @@ class Bucket(Handle, Generic[T]):
 
     # Writing.
 
-    def _encoded(self, key: str | bytes, value: T) -> bytes:
+    def _encode_value(self, key: str | bytes, value: T) -> bytes:
         """Return the encoded value after checking that this bucket can decode it.
 
         Raises:
@@ -332,10 +343,10 @@ class Bucket(Handle, Generic[T]):
             OverloadedError: Earlier operations left no room until the deadline.
             TypeError: The value is not of the bucket's type, or an argument has the wrong type.
         """
-        data = self._encoded(key, value)
-        left = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
+        data = self._encode_value(key, value)
+        ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
         condition = _condition(if_absent, if_version)
-        return await in_node(self._put(key, data, left, condition, version, consistency, timeout))
+        return await in_node(self._put(key, data, ttl_ms, condition, version, consistency, timeout))
 
     @in_caller
     async def put_many(
@@ -363,11 +374,16 @@ class Bucket(Handle, Generic[T]):
             TypeError, NoQuorumError, OverloadedError: As `put`; nothing was written.
         """
         entries = {
-            key: (_encode_key(key), self._encoded(key, value)) for key, value in values.items()
+            key: (_encode_key(key), self._encode_value(key, value)) for key, value in values.items()
         }
-        left = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
-        one, wait = self._is_one(consistency), self._wait(timeout)
-        results = await in_node(self._write_all(list(entries.values()), left, one, wait))
+        ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
+        consistency_one, wait = (
+            self._is_consistency_one(consistency),
+            self._resolve_timeout(timeout),
+        )
+        results = await in_node(
+            self._write_all(list(entries.values()), ttl_ms, consistency_one, wait)
+        )
         written: dict[K, Version] = {}
         failed: dict[K, MicroosError] = {}
         for key, result in zip(entries, results, strict=True):
@@ -449,22 +465,22 @@ class Bucket(Handle, Generic[T]):
         executor: Executor,
     ) -> T:
         data = _encode_key(key)
-        lifetime = _validate_ttl(ttl)
+        new_ttl = _validate_ttl(ttl)
         results: list[T] = []
 
         def apply_change(entry: bytes | None) -> bytes:
-            left = 0
+            ttl_ms = 0
             if entry is None or is_tombstone(entry):
                 value = deepcopy(initial)  # `change` may have modified it in an earlier attempt.
             else:
-                value, left = self._decoded(key, value_of(entry)), expiry_of(entry)
+                value, ttl_ms = self._decode_value(key, value_of(entry)), expiry_of(entry)
             value = change(value)
-            if lifetime is not None or not left:
-                left = ttl_to_ms(lifetime or self._ttl)
+            if new_ttl is not None or not ttl_ms:
+                ttl_ms = ttl_to_ms(new_ttl or self._ttl)
             results.append(value)
-            return pack_entry(NO_VERSION, end=left, flags=0, value=self._encoded(key, value))
+            return pack_entry(NO_VERSION, end=ttl_ms, flags=0, value=self._encode_value(key, value))
 
-        await self._change(data, apply_change, self._wait(timeout), executor)
+        await self._change(data, apply_change, self._resolve_timeout(timeout), executor)
         return results[-1]
 
     @in_caller
@@ -493,15 +509,17 @@ class Bucket(Handle, Generic[T]):
             ttl: Lifetime from now on [s]. inf: until it is deleted.
         """
         require_seconds("ttl", ttl)
-        left = ttl_to_ms(_validate_ttl(ttl))
+        ttl_ms = ttl_to_ms(_validate_ttl(ttl))
 
         def with_ttl(entry: bytes | None) -> bytes:
             if entry is None or is_tombstone(entry):
                 raise _KeyAbsentError
-            return pack_entry(NO_VERSION, end=left, flags=0, value=value_of(entry))
+            return pack_entry(NO_VERSION, end=ttl_ms, flags=0, value=value_of(entry))
 
         try:
-            await self._change(_encode_key(key), with_ttl, self._wait(timeout), run_inline)
+            await self._change(
+                _encode_key(key), with_ttl, self._resolve_timeout(timeout), run_inline
+            )
         except _KeyAbsentError:
             return False
         return True
@@ -510,14 +528,17 @@ class Bucket(Handle, Generic[T]):
         self,
         key: str | bytes,
         value: bytes | None,
-        left: int,
+        ttl_ms: int,
         condition: Version | None,
         version: Version | int | None,
         consistency: ConsistencyLevel | None,
         timeout: float | None,
     ) -> Version:
         data = _encode_key(key)
-        one, wait = self._is_one(consistency), self._wait(timeout)
+        consistency_one, wait = (
+            self._is_consistency_one(consistency),
+            self._resolve_timeout(timeout),
+        )
         repeated = None if version is None else _validate_version(version, least=1)
         if condition is not None and version is not None:
             raise TypeError("version excludes if_absent and if_version; give one of them")
@@ -527,17 +548,23 @@ class Bucket(Handle, Generic[T]):
                 "leave it out"
             )
         return await self._write(
-            data, value, left, condition=condition, version=repeated, one=one, wait=wait
+            data,
+            value,
+            ttl_ms,
+            condition=condition,
+            version=repeated,
+            consistency_one=consistency_one,
+            wait=wait,
         )
 
     # Subclasses read and write the entries. A lifetime in an entry is the time that remains.
 
-    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+    async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         """Return an entry, which may be a tombstone, or None."""
-        return (await self._read_all([key], one, wait))[0]
+        return (await self._read_all([key], consistency_one, wait))[0]
 
     async def _read_all(
-        self, keys: Sequence[bytes], one: bool, wait: float
+        self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
         """Return the entries of many keys, in order."""
         raise NotImplementedError
@@ -546,18 +573,18 @@ class Bucket(Handle, Generic[T]):
         self,
         key: bytes,
         value: bytes | None,
-        left: int,
+        ttl_ms: int,
         *,
         condition: Version | None,
         version: Version | None,
-        one: bool,
+        consistency_one: bool,
         wait: float,
     ) -> Version:
         """Write an encoded value with its time to live [ms], or delete it; return its version."""
         raise NotImplementedError
 
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         """Write many (key, encoded value); return the version or the error of each, in order."""
         raise NotImplementedError
@@ -584,13 +611,15 @@ class Bucket(Handle, Generic[T]):
         """
         raise NotImplementedError
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         raise NotImplementedError
 
-    def _is_one(self, consistency: ConsistencyLevel | None) -> bool:
-        return (self._level if consistency is None else _validate_consistency(consistency)) == "one"
+    def _is_consistency_one(self, consistency: ConsistencyLevel | None) -> bool:
+        return (
+            self._consistency if consistency is None else _validate_consistency(consistency)
+        ) == "one"
 
-    def _wait(self, timeout: float | None) -> float:
+    def _resolve_timeout(self, timeout: float | None) -> float:
         if timeout is None:
             return self._timeout
         require_seconds("timeout", timeout)
@@ -599,7 +628,7 @@ class Bucket(Handle, Generic[T]):
         return min(timeout, TIMEOUT_MAX)
 
     def __repr__(self) -> str:
-        return f"<Bucket {self.name} {self._level}>"
+        return f"<Bucket {self.name} {self._consistency}>"
 
 
 def batches(

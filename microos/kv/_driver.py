@@ -135,14 +135,14 @@ class StoreDriver:
         """Ring revision and number of whole copies in the last report to the leader."""
         self._reported_at = -inf
         self._report_at = inf
-        self._whole = 0
+        self._in_sync_epoch = 0
         """The newest ring epoch in which all copies here were whole, as announced to all."""
         self._has_draining_owner = False
         self._progress = (0, False)
         """The fill progress as last announced."""
         self._progress_due = -inf
         self._moved = trio.Event()
-        self._begun = trio.Event()
+        self._operations_started = trio.Event()
         """Operations have begun whose requests are still to be sent."""
         self._alarm = Alarm(self._clock, self._deadline, self._wake)
         runtime = kernel.runtime
@@ -166,7 +166,7 @@ class StoreDriver:
             "microos_kv_duration_seconds",
             "Duration of reads and writes of the store.",
         )
-        kernel.machines.on_cluster_replaced(self._begin_anew)
+        kernel.machines.on_cluster_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)
 
@@ -178,12 +178,12 @@ class StoreDriver:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._alarm.run)
-                nursery.start_soon(self._send_begun)
+                nursery.start_soon(self._flush_new_operations)
         finally:
             self._has_stopped = True
             self._watches.close()
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         """Forget the ring of a cluster that is gone, and fail the operations on it."""
         if self._core is None:
             return
@@ -247,7 +247,7 @@ class StoreDriver:
         core = self._core
         if core is not None:
             views = self._kernel.members.adverts.views()
-            core.receive(LiveMembersChanged.of(views), self._clock.now())
+            core.receive(LiveMembersChanged.from_views(views), self._clock.now())
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
             self._pump(core)
@@ -291,7 +291,7 @@ class StoreDriver:
                 if len(waiting) < BATCH_THRESHOLD or core.has_results:
                     self._pump(core)
                 else:
-                    self._begun.set()
+                    self._operations_started.set()
                 if number in waiting:
                     await self._park(core, number)
                     result = self._results.pop(number)
@@ -381,7 +381,7 @@ class StoreDriver:
             return await self._watches.wait_for_newer(slot, name, known)
         return known
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         await self._clock.sleep_until(self._clock.now() + seconds)
 
     def _request(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
@@ -395,32 +395,32 @@ class StoreDriver:
         if core is None:
             raise RemoteProtocolError("expected a node that has started, found one that has not")
         if isinstance(request, RingRequestBatch):
-            answers = self._answer_many(core, request, sender)
+            responses = self._serve_batch(core, request, sender)
             if core.has_effects:
                 self._pump(core)
-            return encode(answers)
+            return encode(responses)
         self._handle += 1
-        answer = core.serve(request, sender, self._clock.now(), self._handle)
-        if answer is None:
+        response = core.serve(request, sender, self._clock.now(), self._handle)
+        if response is None:
             self._later[self._handle] = later
         if core.has_effects:
             self._pump(core)
-        return None if answer is None else encode(answer)
+        return None if response is None else encode(response)
 
-    def _answer_many(
+    def _serve_batch(
         self, core: StoreCore, many: RingRequestBatch, sender: NodeId
     ) -> RingResponseBatch:
         """Answer in order, as many as fit a page; the sender repeats the others one by one."""
         now, size = self._clock.now(), 0
-        answers: list[ReplicaResponse] = []
+        responses: list[ReplicaResponse] = []
         for request in many.requests:
-            answer = core.serve(request, sender, now, 0)
-            assert isinstance(answer, ReplicaResponse)
-            size += len(answer.entry or b"")
-            if answers and size > limits.KV_PAGE_BYTES:
+            response = core.serve(request, sender, now, 0)
+            assert isinstance(response, ReplicaResponse)
+            size += len(response.entry or b"")
+            if responses and size > limits.KV_PAGE_BYTES:
                 break
-            answers.append(answer)
-        return RingResponseBatch(tuple(answers))
+            responses.append(response)
+        return RingResponseBatch(tuple(responses))
 
     # Turns of the core.
 
@@ -446,10 +446,10 @@ class StoreDriver:
         revision, ready = core.report()
         if (revision, len(ready)) != self._reported:
             self._report_at = min(self._report_at, self._reported_at + REPORT_INTERVAL_MIN)
-        whole = core.in_sync_epoch
-        if whole > self._whole:
-            self._whole = whole
-            self._kernel.members.adverts.set_in_sync_epoch(whole)
+        in_sync = core.in_sync_epoch
+        if in_sync > self._in_sync_epoch:
+            self._in_sync_epoch = in_sync
+            self._kernel.members.adverts.set_in_sync_epoch(in_sync)
         if self._has_draining_owner or core.anti_entropy.is_full != self._progress[1]:
             self._announce_progress(core)
         self._alarm.moved()
@@ -464,52 +464,54 @@ class StoreDriver:
 
     def _perform(self, core: StoreCore, effects: StoreEffects) -> None:
         """Send requests and answers."""
-        self._send_all(core, effects.asks)
-        for handle, answer in effects.answers:
-            self._later.pop(handle)(encode(answer))
+        self._send_all(core, effects.requests)
+        for handle, response in effects.responses:
+            self._later.pop(handle)(encode(response))
 
-    async def _send_begun(self) -> None:
+    async def _flush_new_operations(self) -> None:
         """Send the requests of all operations that began in this turn of the loop."""
         while True:
-            await self._begun.wait()
-            self._begun = trio.Event()
+            await self._operations_started.wait()
+            self._operations_started = trio.Event()
             self._pump(self.core)
 
-    def _send_all(self, core: StoreCore, asks: Sequence[SendRingRequest]) -> None:
-        together: dict[NodeId, list[SendRingRequest]] = {}
-        for ask in asks:
-            if len(asks) > 1 and isinstance(ask.request, SingleKeyRequest):
-                together.setdefault(ask.owner.node_id, []).append(ask)
+    def _send_all(self, core: StoreCore, sends: Sequence[SendRingRequest]) -> None:
+        by_node: dict[NodeId, list[SendRingRequest]] = {}
+        for send in sends:
+            if len(sends) > 1 and isinstance(send.request, SingleKeyRequest):
+                by_node.setdefault(send.owner.node_id, []).append(send)
             else:
-                self._send(core, ask)
-        for node_id, those in together.items():
-            for start, end in page_ranges([_size_of(ask.request) for ask in those]):
+                self._send(core, send)
+        for node_id, node_sends in by_node.items():
+            for start, end in page_ranges([_size_of(send.request) for send in node_sends]):
                 if end - start == 1:
-                    self._send(core, those[start])
+                    self._send(core, node_sends[start])
                 else:
-                    self._send_many(core, node_id, those[start:end])
+                    self._send_many(core, node_id, node_sends[start:end])
 
-    def _send_many(self, core: StoreCore, node_id: NodeId, asks: list[SendRingRequest]) -> None:
+    def _send_many(self, core: StoreCore, node_id: NodeId, sends: list[SendRingRequest]) -> None:
         def done(outcome: Outcome) -> None:
             now, receive = self._clock.now(), core.receive
-            answers = _batch_responses(outcome, len(asks))
-            for ask, answer in zip(asks, answers, strict=False):
-                receive(RingResponseReceived(ask.token, answer), now)
-            for ask in asks[len(answers) :]:
-                if answers:
-                    self._send(core, ask)  # Its answer did not fit into the page.
+            responses = _batch_responses(outcome, len(sends))
+            for send, response in zip(sends, responses, strict=False):
+                receive(RingResponseReceived(send.token, response), now)
+            for send in sends[len(responses) :]:
+                if responses:
+                    self._send(core, send)  # Its answer did not fit into the page.
                 else:
                     may_have_arrived = not isinstance(outcome, UnavailableError)
-                    receive(RingRequestFailed(ask.token, may_have_arrived), now)
+                    receive(RingRequestFailed(send.token, may_have_arrived), now)
             self._pump(core)
 
-        requests = tuple([ask.request for ask in asks if isinstance(ask.request, SingleKeyRequest)])
-        assert len(requests) == len(asks)
-        deadline = max([ask.deadline for ask in asks])
+        requests = tuple(
+            [send.request for send in sends if isinstance(send.request, SingleKeyRequest)]
+        )
+        assert len(requests) == len(sends)
+        deadline = max([send.deadline for send in sends])
         self._post(node_id, RingRequestBatch(requests), deadline, done)
 
-    def _send(self, core: StoreCore, ask: SendRingRequest) -> None:
-        token = ask.token
+    def _send(self, core: StoreCore, send: SendRingRequest) -> None:
+        token = send.token
 
         def done(outcome: Outcome) -> None:
             now = self._clock.now()
@@ -524,7 +526,7 @@ class StoreDriver:
                     core.receive(RingRequestFailed(token, True), now)
             self._pump(core)
 
-        self._post(ask.owner.node_id, ask.request, ask.deadline, done)
+        self._post(send.owner.node_id, send.request, send.deadline, done)
 
     def _post(
         self,
@@ -618,7 +620,7 @@ def _batch_responses(outcome: Outcome, count: int) -> tuple[ReplicaResponse, ...
     if isinstance(outcome, MicroosError):
         return ()
     try:
-        answers = decode_response_batch(outcome.body).answers
+        responses = decode_response_batch(outcome.body).responses
     except RemoteProtocolError:
         return ()
-    return answers if len(answers) <= count else ()
+    return responses if len(responses) <= count else ()

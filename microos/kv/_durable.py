@@ -143,7 +143,12 @@ class DurableStore:
             kernel, "microos.kv.durable", _decode_request, _decode_response, self._read
         )
         self._updates = MemberQuery(
-            kernel, "microos.kv.turn", _decode_name, _decode_entry, self._in_turn, wait=TURN_WAIT
+            kernel,
+            "microos.kv.turn",
+            _decode_name,
+            _decode_entry,
+            self._read_in_turn,
+            wait=TURN_WAIT,
         )
         self._polls = MemberQuery(
             kernel,
@@ -160,9 +165,9 @@ class DurableStore:
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.tasks.on_start(self._tick)
-            kernel.shutdown.add_handover("durable buckets", self._unclaimed)
+            kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
 
-    def _unclaimed(self) -> HandoverBacklog | None:
+    def _keys_at_risk(self) -> HandoverBacklog | None:
         """Return the keys if they disappear with the last nodes, which have no data directory."""
         kernel, count = self._kernel, len(self.machine)
         if (
@@ -308,9 +313,9 @@ class DurableStore:
         entry = self.machine.get(name)
         if entry is None or not expiry_of(entry):
             return entry
-        left = expiry_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
+        ttl_ms = expiry_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
         # Only a command expires a key. Otherwise it could reappear on a node with a slower clock.
-        return pack_entry(version_of(entry), end=max(1, left), flags=0, value=value_of(entry))
+        return pack_entry(version_of(entry), end=max(1, ttl_ms), flags=0, value=value_of(entry))
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
         machine = self.machine
@@ -334,7 +339,7 @@ class DurableStore:
                 usage = DurableUsage(len(machine), machine.size, machine.quota, buckets, requires)
                 return DurableReadResponse(usage=usage)
 
-    async def _in_turn(self, name: bytes) -> bytes | None:
+    async def _read_in_turn(self, name: bytes) -> bytes | None:
         restores = self._restores
         await self._turns.take(name)
         if self._restores != restores:  # An observer's machine is empty, for example.

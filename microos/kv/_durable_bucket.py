@@ -96,7 +96,7 @@ class DurableBucket(Bucket[T]):
             )
 
     async def _read_all(
-        self, keys: Sequence[bytes], one: bool, wait: float
+        self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
         with self._span("get" if len(keys) == 1 else "get_many"):
             deadline = await self._begin(wait, writes=False)
@@ -107,11 +107,11 @@ class DurableBucket(Bucket[T]):
         self,
         key: bytes,
         value: bytes | None,
-        left: int,
+        ttl_ms: int,
         *,
         condition: Version | None,
         version: Version | None,
-        one: bool,
+        consistency_one: bool,
         wait: float,
     ) -> Version:
         if version is not None:
@@ -122,21 +122,23 @@ class DurableBucket(Bucket[T]):
         required = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
         with self._span("delete" if value is None else "put"):
             deadline = await self._begin(wait, writes=True)
-            write = DurableWrite(((self._prefix + key, value),), left, required)
+            write = DurableWrite(((self._prefix + key, value),), ttl_ms, required)
             return (await _commit(self._store, write, deadline))[0]
 
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         results: list[Version | MicroosError] = []
         with self._span("put_many"):
             deadline = await self._begin(wait, writes=True)
             items = [(self._prefix + key, value) for key, value in values]
-            for some, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
+            for batch, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
                 try:
-                    results += await _commit(self._store, DurableWrite(tuple(some), left), deadline)
+                    results += await _commit(
+                        self._store, DurableWrite(tuple(batch), ttl_ms), deadline
+                    )
                 except MicroosError as error:
-                    results += [error] * len(some)
+                    results += [error] * len(batch)
                 deadline = self._clock.now() + wait
         return results
 
@@ -167,8 +169,8 @@ class DurableBucket(Bucket[T]):
                 await changed.wait()
         return b""
 
-    async def _pause(self, seconds: float) -> None:
-        await self._driver.pause(seconds)
+    async def _sleep(self, seconds: float) -> None:
+        await self._driver.sleep(seconds)
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name} durable>"

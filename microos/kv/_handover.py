@@ -39,16 +39,16 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
             view.node_id == me.node_id and view.crashes for view in kernel.members.adverts.views()
         )
         if not on_probation or len(ring.members) < limits.RING_REPLICAS:
-            why = f", which is paused ({ring.paused})" if ring.paused else ""
-            return f"waiting to join the store's ring{why}"
+            detail = f", which is paused ({ring.paused})" if ring.paused else ""
+            return f"waiting to join the store's ring{detail}"
     if ring.number == 1 and core.under_replicated and not ring.paused:
         # The first ring moves no data, so nothing else shows that all its owners are alive.
         return "waiting for the other owners of the store's first ring"
     owned, synced = ring.slots_of(me), core.replica.synced
     unsynced = (slot for slot in owned if slot not in synced and me in ring.replica_sets[slot][-1])
     if not all(map(anti_entropy.is_beyond_repair, unsynced)):
-        why = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
-        return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{why}"
+        detail = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
+        return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{detail}"
     for owner, slots in ring.holdings.items():
         if not (core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))):
             return f"the store is still replacing the replicas of {core.name_of(owner.node_id)}"
@@ -90,8 +90,11 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         live = {
             ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"
         }
-        rows = [ring.current(slot) for slot in store.slots()]
-        if all(sum(owner in live for owner in row) >= sources_needed(len(row)) for row in rows):
+        replica_sets = [ring.current(slot) for slot in store.slots()]
+        if all(
+            sum(owner in live for owner in replica_set) >= sources_needed(len(replica_set))
+            for replica_set in replica_sets
+        ):
             return None
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
     return HandoverBacklog(
@@ -117,6 +120,8 @@ def _obstacle(
         return f"the ring is paused ({core.ring.paused})"
     if full := [core.name_of(view.node_id) for view in recipients if view.is_full]:
         return f"kv.memory is exhausted on {', '.join(full)}"
-    if dead := [core.name_of(owner.node_id) for owner in down if owner not in core.ring.gone]:
+    if dead := [
+        core.name_of(owner.node_id) for owner in down if owner not in core.ring.decommissioned
+    ]:
         return f"these owners are down: {', '.join(dead)}"
     return ""

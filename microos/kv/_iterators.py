@@ -85,7 +85,7 @@ class KeyWatch(ClosableIterator[S]):
         self,
         read: Callable[[], Awaitable[bytes | None]],
         wait_for_newer: Callable[[bytes], Awaitable[bytes]],
-        pause: Callable[[float], Awaitable[None]],
+        sleep: Callable[[float], Awaitable[None]],
         state_of: Callable[[bytes | None], S],
     ) -> None:
         """Called by microos only.
@@ -98,11 +98,11 @@ class KeyWatch(ClosableIterator[S]):
         """
         self._read = read
         self._wait_for_newer = wait_for_newer
-        self._pause = pause
+        self._sleep = sleep
         self._state_of = state_of
         self._known = b""
         """The head of the entry that was read last; empty before the first read."""
-        self._shown: bytes | None = None
+        self._last_version: bytes | None = None
         """The version of the last state, `NO_VERSION` without a value; None before the first."""
 
     @in_caller
@@ -121,16 +121,16 @@ class KeyWatch(ClosableIterator[S]):
             except UnavailableError as error:
                 if error.reason == "stopped":
                     raise
-                await self._pause(WATCH_RETRY_DELAY)
+                await self._sleep(WATCH_RETRY_DELAY)
                 continue
             head = tombstone(NO_VERSION) if entry is None else entry[:HEADER_SIZE]
             self._known = head
             has_value = entry is not None and not is_tombstone(entry)
             version = visible_version_of(entry) if has_value else NO_VERSION
-            if version != self._shown:
-                self._shown = version
+            if version != self._last_version:
+                self._last_version = version
                 return entry
             if newest and is_newer(newest, head):  # An owner has a write that is not complete.
-                await self._pause(REREAD_BACKOFF.delay(rereads))
+                await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
         raise StopAsyncIteration

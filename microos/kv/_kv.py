@@ -114,7 +114,7 @@ class Kv(Handle):
             name: 1 to 128 bytes. Each bucket has its own keys.
             type: Type of the values, which every read and write validates.
             ttl: Default lifetime of values [s]. None: until they are deleted.
-            consistency: Default level, `quorum` or `one` (see `kv/_bucket.py`).
+            consistency: Default level, `quorum` or `consistency_one` (see `kv/_bucket.py`).
             evict: The bucket is a cache: if the memory of an owner is full, its least recently used
                 values are removed. Without it, writes fail with `LimitError`.
             durable: Keep the bucket in the replicated log, so that it survives a stop or a power
@@ -160,9 +160,11 @@ class Kv(Handle):
         Raises:
             NoQuorumError: No majority of the voters responded in time.
         """
-        return await self._durable.usage(self._driver.deadline_after(self._wait(timeout)))
+        return await self._durable.usage(
+            self._driver.deadline_after(self._resolve_timeout(timeout))
+        )
 
-    def _wait(self, timeout: float | None) -> float:
+    def _resolve_timeout(self, timeout: float | None) -> float:
         if timeout is None:
             return self._timeout
         require_seconds("timeout", timeout)
@@ -204,7 +206,7 @@ class Kv(Handle):
         Cost:
             One request to all owners for each bucket. So there are at most 100 names.
         """
-        deadline = self._driver.deadline_after(self._wait(timeout))
+        deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
         found: list[str] = []
         after, page = b"", KeyPage([], False)
         while not page.is_last and len(found) < BUCKETS_MAX:
@@ -245,7 +247,7 @@ class Kv(Handle):
             NoQuorumError: No majority of the voters answered; nothing was changed.
             UncertainError: The change may have happened.
         """
-        wait = self._wait(timeout)
+        wait = self._resolve_timeout(timeout)
         members, holdings = self._kernel.members.all(), self._ring().holdings
         named = [member.node_id for member in members if node in (member.name, member.node_id)]
         if any(

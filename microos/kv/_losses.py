@@ -129,9 +129,12 @@ class DataLossReporter:
         return any(owner in owners or owner in departed for owner in self.machine.holders)
 
     def _replicas_lost(self, lost: ReplicasLost) -> None:
-        gone, holders = {*lost.owners}, {*self.machine.holders}
-        rows = map(self._previous.current, lost.slots)
-        slots = sum(gone.issuperset(row) and not holders.isdisjoint(row) for row in rows)
+        decommissioned, holders = {*lost.owners}, {*self.machine.holders}
+        replica_sets = map(self._previous.current, lost.slots)
+        slots = sum(
+            decommissioned.issuperset(replica_set) and not holders.isdisjoint(replica_set)
+            for replica_set in replica_sets
+        )
         if slots and len(self._unrecorded) < SLOTS:
             loss = DataLoss(self._clock.wall(), slots, self._ring.number, lost.revision)
             self._unrecorded.append(loss)

@@ -38,7 +38,7 @@ class _MemcachedBackend(BucketBackend):
             raise ImportError(missing_extra("the memcached backend", "memcached")) from error
         self.timeout = timeout
         self.errors = (MemcacheError, OSError)
-        self.refusals = (MemcacheClientError,)
+        self.rejections = (MemcacheClientError,)
         self._client: Any = PooledClient(
             address, timeout=timeout, connect_timeout=timeout, default_noreply=False
         )
@@ -48,14 +48,14 @@ class _MemcachedBackend(BucketBackend):
         found = self._client.get_many(names)
         return [found.get(name) for name in names]
 
-    def write(self, entries: Iterable[tuple[bytes, bytes]], left: int) -> None:
+    def write(self, entries: Iterable[tuple[bytes, bytes]], ttl_ms: int) -> None:
         failed = self._client.set_many(
-            {_name(key): entry for key, entry in entries}, expire=_expiration_time(left)
+            {_name(key): entry for key, entry in entries}, expire=_expiration_time(ttl_ms)
         )
         if failed:
             raise UncertainError(f"memcached has not stored {len(failed)} values; write them again")
 
-    def write_if(self, key: bytes, entry: bytes | None, left: int, version: bytes) -> bytes:
+    def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
         name = _name(key)
         while True:
             before, token = self._client.gets(name)
@@ -63,13 +63,13 @@ class _MemcachedBackend(BucketBackend):
             if found != version:
                 return found
             if before is None:
-                if entry is None or self._client.add(name, entry, expire=_expiration_time(left)):
+                if entry is None or self._client.add(name, entry, expire=_expiration_time(ttl_ms)):
                     return found
             elif entry is None:
                 # There is no conditional delete.
                 if self._client.cas(name, to_tombstone(before), token, expire=1):
                     return found
-            elif self._client.cas(name, entry, token, expire=_expiration_time(left)):
+            elif self._client.cas(name, entry, token, expire=_expiration_time(ttl_ms)):
                 return found
 
     def delete(self, key: bytes) -> None:
@@ -85,9 +85,9 @@ def _name(key: bytes) -> str:
     return name if len(name) <= KEY_MAX else "#" + sha256(key).hexdigest()
 
 
-def _expiration_time(left: int) -> int:
+def _expiration_time(ttl_ms: int) -> int:
     """Return a lifetime [ms] for memcached, in whole seconds or as a date."""
-    seconds = ceil(left / 1000.0)
+    seconds = ceil(ttl_ms / 1000.0)
     return seconds if seconds <= RELATIVE_MAX else int(time.time()) + seconds
 
 

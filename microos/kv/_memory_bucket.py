@@ -15,7 +15,7 @@ class _MemoryBucketBackend(BucketBackend):
     """A server that is a dictionary. Expired entries stay in it."""
 
     timeout = 5.0
-    errors = refusals = ()
+    errors = rejections = ()
 
     def __init__(self) -> None:
         self._entries: dict[bytes, bytes] = {}
@@ -24,11 +24,11 @@ class _MemoryBucketBackend(BucketBackend):
     def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         return [self._entries.get(key) for key in keys]
 
-    def write(self, entries: Iterable[tuple[bytes, bytes]], left: int) -> None:
+    def write(self, entries: Iterable[tuple[bytes, bytes]], ttl_ms: int) -> None:
         with self._lock:
             self._entries.update(entries)
 
-    def write_if(self, key: bytes, entry: bytes | None, left: int, version: bytes) -> bytes:
+    def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
         with self._lock:
             found = current_version(self._entries.get(key))
             if found == version:

@@ -35,7 +35,7 @@ class _RedisBucketBackend(BucketBackend):
             raise ImportError(missing_extra("the Redis backend", "redis")) from error
         self.timeout = timeout
         self.errors = (redis.RedisError,)
-        self.refusals = (redis.ResponseError,)
+        self.rejections = (redis.ResponseError,)
         self._client: Any = redis.Redis.from_url(
             url, socket_timeout=timeout, socket_connect_timeout=timeout
         )
@@ -45,14 +45,14 @@ class _RedisBucketBackend(BucketBackend):
         found: Sequence[bytes | None] = self._client.mget(keys)
         return found
 
-    def write(self, entries: Iterable[tuple[bytes, bytes]], left: int) -> None:
+    def write(self, entries: Iterable[tuple[bytes, bytes]], ttl_ms: int) -> None:
         with self._client.pipeline(transaction=False) as pipe:
             for key, entry in entries:
-                pipe.set(key, entry, px=left or None)
+                pipe.set(key, entry, px=ttl_ms or None)
             pipe.execute()
 
-    def write_if(self, key: bytes, entry: bytes | None, left: int, version: bytes) -> bytes:
-        found: bytes = self._write_if(keys=[key], args=[version, entry or b"", left])
+    def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
+        found: bytes = self._write_if(keys=[key], args=[version, entry or b"", ttl_ms])
         return found
 
     def delete(self, key: bytes) -> None:

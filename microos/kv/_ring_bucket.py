@@ -55,44 +55,46 @@ class RingBucket(Bucket[T]):
                 reason="bucket_kind",
             )
 
-    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+    async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         self._check("kv.read")
         deadline = self._driver.deadline_after(wait)
         entry = await self._driver.run(
-            f"get {self.name}", self._reading(key, one, deadline), deadline
+            f"get {self.name}", self._read_starter(key, consistency_one, deadline), deadline
         )
         assert entry is None or isinstance(entry, bytes)
         return entry
 
     async def _read_all(
-        self, keys: Sequence[bytes], one: bool, wait: float
+        self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
         self._check("kv.read")
         entries: list[Any] = []
         for start in range(0, len(keys), limits.KV_BULK_KEYS):
-            some = keys[start : start + limits.KV_BULK_KEYS]
-            entries += await self._read_together(some, one, wait)
+            batch = keys[start : start + limits.KV_BULK_KEYS]
+            entries += await self._read_batch(batch, consistency_one, wait)
         return entries
 
-    async def _read_together(self, keys: Sequence[bytes], one: bool, wait: float) -> list[Any]:
+    async def _read_batch(
+        self, keys: Sequence[bytes], consistency_one: bool, wait: float
+    ) -> list[Any]:
         """Read keys in groups, and then the undecided ones one by one, in one turn."""
         names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 
         def begin(start: int, core: StoreCore, now: float) -> int:
             group = names[start : start + limits.KV_BATCH_MAX]
-            return core.get_many(group, one=one, deadline=deadline, now=now)
+            return core.get_many(group, consistency_one=consistency_one, deadline=deadline, now=now)
 
         groups = range(0, len(names), limits.KV_BATCH_MAX)
         found = await self._run_all([partial(begin, start) for start in groups], deadline)
         entries = [entry for group in found for entry in group]
-        rest = [place for place, entry in enumerate(entries) if entry is UNDECIDED]
+        rest = [index for index, entry in enumerate(entries) if entry is UNDECIDED]
         if rest:
             deadline = self._driver.deadline_after(wait)
-            reads = [self._reading(keys[place], one, deadline) for place in rest]
+            reads = [self._read_starter(keys[index], consistency_one, deadline) for index in rest]
             found = await self._run_all(reads, deadline)
-            for place, entry in zip(rest, found, strict=True):
-                entries[place] = entry
+            for index, entry in zip(rest, found, strict=True):
+                entries[index] = entry
         return entries
 
     async def _run_all(
@@ -105,11 +107,13 @@ class RingBucket(Bucket[T]):
                 raise result
         return results
 
-    def _reading(self, key: bytes, one: bool, deadline: float) -> Callable[[StoreCore, float], int]:
+    def _read_starter(
+        self, key: bytes, consistency_one: bool, deadline: float
+    ) -> Callable[[StoreCore, float], int]:
         slot, name = slot_of(self._seed, key), self._prefix + key
 
         def begin(core: StoreCore, now: float) -> int:
-            return core.get(slot, name, one=one, deadline=deadline, now=now)
+            return core.get(slot, name, consistency_one=consistency_one, deadline=deadline, now=now)
 
         return begin
 
@@ -117,17 +121,17 @@ class RingBucket(Bucket[T]):
         self,
         key: bytes,
         value: bytes | None,
-        left: int,
+        ttl_ms: int,
         *,
         condition: Version | None,
         version: Version | None,
-        one: bool,
+        consistency_one: bool,
         wait: float,
     ) -> Version:
         self._check("kv.write")
         deadline = self._driver.deadline_after(wait)
         if condition is None:
-            begin = self._writing(key, value, left, version, one, deadline)
+            begin = self._write_starter(key, value, ttl_ms, version, consistency_one, deadline)
         else:
             required = condition
             slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
@@ -137,36 +141,41 @@ class RingBucket(Bucket[T]):
                     slot,
                     name,
                     value,
-                    left=left,
+                    ttl_ms=ttl_ms,
                     condition=required,
                     deadline=deadline,
                     now=now,
                     flags=flags,
                 )
 
-        verb = "delete" if value is None else "put"
-        written = await self._driver.run(f"{verb} {self.name}", begin, deadline, len(value or b""))
+        operation = "delete" if value is None else "put"
+        written = await self._driver.run(
+            f"{operation} {self.name}", begin, deadline, len(value or b"")
+        )
         assert isinstance(written, int)
         return Version(written)
 
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         self._check("kv.write")
         results: list[Any] = []
-        for some, size in batches(values, limits.KV_BULK_BYTES):
+        for batch, size in batches(values, limits.KV_BULK_BYTES):
             deadline = self._driver.deadline_after(wait)
-            begin = [self._writing(key, value, left, None, one, deadline) for key, value in some]
+            begin = [
+                self._write_starter(key, value, ttl_ms, None, consistency_one, deadline)
+                for key, value in batch
+            ]
             results += await self._driver.run_all(f"put_many {self.name}", begin, deadline, size)
         return results
 
-    def _writing(
+    def _write_starter(
         self,
         key: bytes,
         value: bytes | None,
-        left: int,
+        ttl_ms: int,
         version: Version | None,
-        one: bool,
+        consistency_one: bool,
         deadline: float,
     ) -> Callable[[StoreCore, float], int]:
         slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
@@ -176,8 +185,8 @@ class RingBucket(Bucket[T]):
                 slot,
                 name,
                 value,
-                left=left,
-                one=one,
+                ttl_ms=ttl_ms,
+                consistency_one=consistency_one,
                 version=version,
                 deadline=deadline,
                 now=now,
@@ -217,5 +226,5 @@ class RingBucket(Bucket[T]):
         slot, name = slot_of(self._seed, key), self._prefix + key
         return await self._driver.wait_for_newer(slot, name, known)
 
-    async def _pause(self, seconds: float) -> None:
-        await self._driver.pause(seconds)
+    async def _sleep(self, seconds: float) -> None:
+        await self._driver.sleep(seconds)

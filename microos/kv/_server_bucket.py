@@ -63,16 +63,16 @@ class BucketBackend(Protocol):
     """Longest wait for an answer [s]."""
     errors: tuple[type[Exception], ...]
     """All exceptions of the client."""
-    refusals: tuple[type[Exception], ...]
+    rejections: tuple[type[Exception], ...]
     """Those which the client raises when the server refuses a request."""
 
     def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the entries of these keys, in order."""
 
-    def write(self, entries: Iterable[tuple[bytes, bytes]], left: int) -> None:
-        """Write (key, entry). The server removes them after `left` [ms]; 0: never."""
+    def write(self, entries: Iterable[tuple[bytes, bytes]], ttl_ms: int) -> None:
+        """Write (key, entry). The server removes them after `ttl_ms` [ms]; 0: never."""
 
-    def write_if(self, key: bytes, entry: bytes | None, left: int, version: bytes) -> bytes:
+    def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
         """Write an entry, or delete it, if the key has a version; return the version found before.
 
         `NO_VERSION` means that there is no entry, or an expired one.
@@ -119,7 +119,7 @@ class ServerBucket(Bucket[T]):
             result: R = await self._run_blocking(function)
         except self._server.errors as error:
             text = f"bucket {self.name!r}: {str(error) or type(error).__name__}"
-            if isinstance(error, self._server.refusals):
+            if isinstance(error, self._server.rejections):
                 raise RejectedError(f"{text}; see the settings of the server") from error
             causes = (error, error.__context__)
             if writes and not any(isinstance(cause, ConnectionRefusedError) for cause in causes):
@@ -132,7 +132,7 @@ class ServerBucket(Bucket[T]):
         return result
 
     async def _read_all(
-        self, keys: Sequence[bytes], one: bool, wait: float
+        self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
         if not keys:
             return []
@@ -145,11 +145,11 @@ class ServerBucket(Bucket[T]):
         self,
         key: bytes,
         value: bytes | None,
-        left: int,
+        ttl_ms: int,
         *,
         condition: Version | None,
         version: Version | None,
-        one: bool,
+        consistency_one: bool,
         wait: float,
     ) -> Version:
         if version is not None:
@@ -158,20 +158,20 @@ class ServerBucket(Bucket[T]):
                 "read the value, and write it with if_version"
             )
         name, new = self._prefix + key, _next_version()
-        entry = None if value is None else _entry(new, value, left)
+        entry = None if value is None else _entry(new, value, ttl_ms)
         if condition is None:
             if entry is None:
                 write = partial(self._server.delete, name)
             else:
-                write = partial(self._server.write, [(name, entry)], left)
+                write = partial(self._server.write, [(name, entry)], ttl_ms)
             await self._run(write, writes=True)
         else:
             expected = condition.to_bytes(len(new), "big")
-            write_if = partial(self._server.write_if, name, entry, left)
+            write_if = partial(self._server.write_if, name, entry, ttl_ms)
             found = await self._run(partial(write_if, expected), writes=True)
             while found != expected and not condition:
-                present = await self._read(key, one, wait)
-                if present is not None and not is_tombstone(present):
+                current = await self._read(key, consistency_one, wait)
+                if current is not None and not is_tombstone(current):
                     break
                 # It has expired. The server has removed it, or will do so in a moment.
                 expected = found
@@ -181,15 +181,15 @@ class ServerBucket(Bucket[T]):
         return version_to_int(new)
 
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         versions = [_next_version() for _ in values]
         entries = [
-            (self._prefix + key, _entry(version, value, left))
+            (self._prefix + key, _entry(version, value, ttl_ms))
             for version, (key, value) in zip(versions, values, strict=True)
         ]
         try:
-            await self._run(partial(self._server.write, entries, left), writes=True)
+            await self._run(partial(self._server.write, entries, ttl_ms), writes=True)
         except MicroosError as error:
             return [error] * len(values)
         return [version_to_int(version) for version in versions]
@@ -210,7 +210,7 @@ class ServerBucket(Bucket[T]):
                     expiry_of(after),
                     condition=condition,
                     version=None,
-                    one=False,
+                    consistency_one=False,
                     wait=wait,
                 )
                 return
@@ -219,7 +219,7 @@ class ServerBucket(Bucket[T]):
                     f"bucket {self.name!r}: nothing was written within {wait:g} s, because other "
                     "updates of the key came first; try again later"
                 )
-            await self._pause(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
+            await self._sleep(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
             conflicts += 1
 
     async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
@@ -228,10 +228,10 @@ class ServerBucket(Bucket[T]):
         return KeyPage([key for key in keys if key > after], True)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
-        await self._pause(WATCH_INTERVAL)
+        await self._sleep(WATCH_INTERVAL)
         return known
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         if self._run_blocking is run_inline:
             time.sleep(seconds)  # noqa: ASYNC251 - a bucket for threads has no event loop
         elif trio.lowlevel.in_trio_task():
@@ -240,9 +240,9 @@ class ServerBucket(Bucket[T]):
             await asyncio.sleep(seconds)
 
 
-def _entry(version: bytes, value: bytes, left: int) -> bytes:
-    """Return an entry that expires after `left` [ms]."""
-    return from_wire(pack_entry(version, end=left, flags=0, value=value), now_ms())
+def _entry(version: bytes, value: bytes, ttl_ms: int) -> bytes:
+    """Return an entry that expires after `ttl_ms` [ms]."""
+    return from_wire(pack_entry(version, end=ttl_ms, flags=0, value=value), now_ms())
 
 
 def _next_version() -> bytes:

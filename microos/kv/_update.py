@@ -41,16 +41,16 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         assert after is not None
-        value, left = value_of(after), expiry_of(after)
+        value, ttl_ms = value_of(after), expiry_of(after)
         is_absent = before is None or is_tombstone(before)
         condition = Version(0) if is_absent else version_to_int(visible_version_of(before))
-        keeps_expiry = before is not None and not is_absent and left == expiry_of(before)
+        keeps_expiry = before is not None and not is_absent and ttl_ms == expiry_of(before)
         await self.run(
             lambda core, now: core.write_if(
                 self.slot,
                 self.name,
                 value,
-                left=left,
+                ttl_ms=ttl_ms,
                 condition=condition,
                 deadline=deadline,
                 now=now,

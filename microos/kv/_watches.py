@@ -225,9 +225,9 @@ class KeyWatches:
         if is_new:
             stream.number = self._last_number = self._last_number + 1
         request = WatchKeysRequest(*self._header(stream), stream.number, is_new, add, remove)
-        self._send(stream, request, partial(self._watched, stream, request))
+        self._send(stream, request, partial(self._on_watch_response, stream, request))
 
-    def _watched(
+    def _on_watch_response(
         self, stream: _OwnerStream, request: WatchKeysRequest, response: KeyChangesResponse
     ) -> None:
         if response.code == ReplicaCode.FULL:
@@ -243,9 +243,9 @@ class KeyWatches:
     def _poll(self, stream: _OwnerStream) -> None:
         stream.is_polling = True
         request = PollKeysRequest(*self._header(stream), stream.number)
-        self._send(stream, request, partial(self._polled, stream))
+        self._send(stream, request, partial(self._on_poll_response, stream))
 
-    def _polled(self, stream: _OwnerStream, response: KeyChangesResponse) -> None:
+    def _on_poll_response(self, stream: _OwnerStream, response: KeyChangesResponse) -> None:
         stream.failures = 0
         for name, head in response.heads:
             if name in stream.names:
@@ -279,11 +279,11 @@ class KeyWatches:
             ):
                 then(response)
             else:
-                self._start_over(stream)
+                self._restart_stream(stream)
 
         self._post(stream.owner.node_id, request, self._clock.now() + 2 * POLL_SECONDS, done)
 
-    def _start_over(self, stream: _OwnerStream) -> None:
+    def _restart_stream(self, stream: _OwnerStream) -> None:
         def reopen() -> None:
             stream.is_busy, stream.unsent = False, OrderedDict.fromkeys(stream.names)
             self._flush(stream)

@@ -122,7 +122,7 @@ class AntiEntropy:
         self._last_searched = -1
         """The slot that was searched last for tombstones to purge."""
         self._fill_at = inf
-        self._compare_at = now + self._compare_pause()
+        self._compare_at = now + self._compare_delay()
         self._purge_at = now + PURGE_INTERVAL
         self._rate_limit_until = now
         """When everything fetched so far would have arrived at the transfer rate [s]."""
@@ -177,7 +177,7 @@ class AntiEntropy:
             return False
         members = [member.owner for member in ring.members]
         current = ring.current(slot)
-        sources = [owner for owner in current if owner not in ring.gone]
+        sources = [owner for owner in current if owner not in ring.decommissioned]
         reachable = [owner for owner in sources if owner in members or self.context.is_up(owner)]
         return len(reachable) < min(sources_needed(len(current)), len(sources)) and (
             fill is None or all(o in fill.merged or o == self.replica.me for o in reachable)
@@ -210,8 +210,8 @@ class AntiEntropy:
 
     def _needs_fill(self, slot: int) -> bool:
         """Return whether the copy is not whole and this node stays an owner."""
-        chain = self.replica.ring.replica_sets[slot]
-        return self.replica.me in chain[-1] and not self.replica.is_whole(slot)
+        replica_sets = self.replica.ring.replica_sets[slot]
+        return self.replica.me in replica_sets[-1] and not self.replica.is_in_sync(slot)
 
     def _unconfirmed_names(self, slot: int) -> dict[bytes, None]:
         """Return the names of entries that may have been deleted while this node was no owner."""
@@ -221,10 +221,10 @@ class AntiEntropy:
         entries = replica.store.entries(slot)
         return dict.fromkeys(name for name, entry in entries if replica.is_too_old(slot, entry))
 
-    def raise_gc_watermark(self, slot: int, floor: bytes) -> None:
+    def raise_gc_watermark(self, slot: int, gc_watermark: bytes) -> None:
         """Take over the floor of another copy."""
         fill = self._fills.get(slot)
-        if self.replica.store.raise_gc_watermark(slot, floor) and fill is not None:
+        if self.replica.store.raise_gc_watermark(slot, gc_watermark) and fill is not None:
             # Entries between the old and the new floor are in doubt now. The sources counted so far
             # have not confirmed them.
             fill.counted.clear()
@@ -243,8 +243,10 @@ class AntiEntropy:
         """Find the stored slots that this node does not own, and set when they may be dropped."""
         all_owners, me = self.replica.ring.all_owners, self.replica.me
         grace = now + self._drop_grace
-        kept = self.replica.store.slots()
-        self._foreign = {s: self._foreign.get(s, grace) for s in kept if me not in all_owners[s]}
+        stored_slots = self.replica.store.slots()
+        self._foreign = {
+            s: self._foreign.get(s, grace) for s in stored_slots if me not in all_owners[s]
+        }
         self._drop_at = min(self._foreign.values(), default=inf)
 
     def wake(self, now: float) -> None:
@@ -253,9 +255,9 @@ class AntiEntropy:
             self._throttled.popleft().fetch(now)
         if now >= self._fill_at:
             self._fill_at = inf
-            self._ask_sources(now)
+            self._compare_with_sources(now)
         if now >= self._compare_at:
-            self._compare_at = now + self._compare_pause()
+            self._compare_at = now + self._compare_delay()
             self._compare_with_next()
             self._update_foreign(now)
         if now >= self._drop_at:
@@ -263,7 +265,7 @@ class AntiEntropy:
             for slot, drop_at in list(self._foreign.items()):
                 if now >= drop_at:
                     self._foreign[slot] = now + self._drop_grace
-                    self._begin_hand_over(slot)
+                    self._begin_handover(slot)
             self._drop_at = min(self._foreign.values(), default=inf)
         if now >= self._purge_at:
             self._purge_at = now + PURGE_INTERVAL
@@ -274,7 +276,7 @@ class AntiEntropy:
     def _sources(self, slot: int) -> list[ReplicaOwner]:
         """Return the other owners from which this copy is filled."""
         ring, me = self.replica.ring, self.replica.me
-        return [o for o in ring.current(slot) if o != me and o not in ring.gone]
+        return [o for o in ring.current(slot) if o != me and o not in ring.decommissioned]
 
     def _check_fill(self, slot: int, now: float) -> None:
         """Mark the copy as whole if it has the entries of enough sources."""
@@ -283,14 +285,14 @@ class AntiEntropy:
             return
         ring, me = self.replica.ring, self.replica.me
         current = ring.current(slot)
-        living = [owner for owner in current if owner not in ring.gone]
-        missing = [o for o in living if o != me and o not in fill.counted]
-        own = me in living and slot in self.replica.synced
-        if not own and me in living and len(ring.replica_sets[slot]) == 1:
-            living.remove(me)  # This copy itself must be filled, so it is no source.
-        needed = min(sources_needed(len(current)), len(living))
+        live = [owner for owner in current if owner not in ring.decommissioned]
+        missing = [o for o in live if o != me and o not in fill.counted]
+        is_own_source = me in live and slot in self.replica.synced
+        if not is_own_source and me in live and len(ring.replica_sets[slot]) == 1:
+            live.remove(me)  # This copy itself must be filled, so it is no source.
+        needed = min(sources_needed(len(current)), len(live))
         # If all living sources are merged, there are no more entries, even if no source is whole.
-        enough = len(fill.counted) + own >= needed
+        enough = len(fill.counted) + is_own_source >= needed
         if not enough and any(o not in fill.merged for o in missing):
             return
         late = now >= fill.since + EXTRA_SOURCES_WAIT
@@ -310,7 +312,7 @@ class AntiEntropy:
             if entry is not None and self.replica.is_too_old(slot, entry):
                 store.forget(slot, name)
 
-    def _ask_sources(self, now: float) -> None:
+    def _compare_with_sources(self, now: float) -> None:
         """Compare every copy that is not whole with the sources that it still lacks."""
         digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
         is_backing_off = now < self._full_at + FULL_RETRY
@@ -336,17 +338,19 @@ class AntiEntropy:
             self, owner, CompareDigestsRequest(owner.boot, revision, stamp, tuple(digests.items()))
         )
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
         """Process the answer to a comparison."""
         self._comparing.pop(owner, None)
-        if not isinstance(answer, CompareDigestsResponse):
+        if not isinstance(response, CompareDigestsResponse):
             return
-        unsynced = dict.fromkeys(answer.unsynced)
-        for slot in answer.equal:
+        unsynced = dict.fromkeys(response.unsynced)
+        for slot in response.equal:
             if slot not in unsynced:
                 self.confirm(slot, None)
-            self.count_source(slot, owner, answer.revision, slot not in unsynced, now)
-        for slot in answer.different:
+            self.count_source(slot, owner, response.revision, slot not in unsynced, now)
+        for slot in response.different:
             self._pull(slot, owner)
         self._begin_transfers()
         if self._fills:
@@ -427,7 +431,7 @@ class AntiEntropy:
 
     # Comparing.
 
-    def _compare_pause(self) -> float:
+    def _compare_delay(self) -> float:
         """Return the time until the next comparison [s], with a jitter of ± 25 %."""
         return jittered(self._settings.compare_interval, (0.75, 1.25), self.context.random)
 
@@ -477,7 +481,7 @@ class AntiEntropy:
 
     # Handing over.
 
-    def _begin_hand_over(self, slot: int) -> None:
+    def _begin_handover(self, slot: int) -> None:
         """Begin to hand over a slot that this node does not own."""
         if slot in self._busy_slots:
             return
@@ -510,15 +514,15 @@ class AntiEntropy:
 
     def _purge(self, slot: int, pressure: float, now: float) -> None:
         replica, store = self.replica, self.replica.store
-        chain = replica.ring.replica_sets[slot]
+        replica_sets = replica.ring.replica_sets[slot]
         if (
-            len(chain) != 1
+            len(replica_sets) != 1
             or slot not in replica.synced
-            or not all(map(self.context.is_up, chain[0]))
+            or not all(map(self.context.is_up, replica_sets[0]))
         ):
             return
         # The first owner purges for all. The others only do so if they run out of memory first.
-        rank = chain[0].index(replica.me)
+        rank = replica_sets[0].index(replica.me)
         if rank and pressure <= rank + 1:
             return
         age = self._settings.tombstone_window
@@ -528,7 +532,7 @@ class AntiEntropy:
         old = store.old_tombstones(slot, version_bytes(max(0, stamp), 0))
         if old:
             self._purging[slot] = None
-            TombstonePurge(self, slot, chain[0], old[: limits.KV_PAGE_NAMES]).begin()
+            TombstonePurge(self, slot, replica_sets[0], old[: limits.KV_PAGE_NAMES]).begin()
 
     def purge_ended(self, slot: int) -> None:
         """Record that a purge has ended, whether or not it succeeded."""
@@ -541,5 +545,5 @@ class AntiEntropy:
         assert self._out_of_memory_slots.keys() <= self._fills.keys()
         assert len(self._throttled) <= self._running
         for slot in self._fills:
-            assert not self.replica.is_whole(slot)
+            assert not self.replica.is_in_sync(slot)
             assert self.replica.me in self.replica.ring.all_owners[slot]

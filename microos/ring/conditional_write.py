@@ -107,7 +107,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.entry is not None:
-            self.entry = self._received(self.entry)
+            self.entry = self._from_wire(self.entry)
 
     def hold(self, now: float) -> None:
         """Keep the head of the queue for `UPDATE_HOLD` seconds after the result."""
@@ -128,7 +128,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._give_up(now)
             return
         self._ballot = version_bytes(self.context.stamps.next(now), self.context.writer)
-        self._ask_all(up)
+        self._send_to_all(up)
 
     def _can_reuse_ballot(self, read: ConditionalWrite) -> bool:
         """Return whether this write may use the ballot of `read` and skip its own prepare.
@@ -147,17 +147,17 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         boot, revision, entry = owner.boot, self.revision, self._accepting
         if entry is None:
             return PaxosPrepare(boot, revision, stamp, self.slot, self.name, self._ballot)
-        return PaxosAccept(boot, revision, stamp, self.slot, self.name, self._to_send(entry))
+        return PaxosAccept(boot, revision, stamp, self.slot, self.name, self._to_wire(entry))
 
     def _mark_sent(self) -> None:
         self._acks += self._accepting is not None
 
-    def _answered(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
-        code = answer.code
+    def _on_response(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
+        code = response.code
         if code & ReplicaCode.BEHIND:
-            self._ask_again(owner, now)
-        elif code & (ReplicaCode.REFUSED | ReplicaCode.FULL):
-            if code & ReplicaCode.REFUSED:
+            self._schedule_retry(owner, now)
+        elif code & (ReplicaCode.REJECTED | ReplicaCode.FULL):
+            if code & ReplicaCode.REJECTED:
                 at = now + max(REJECTED_BALLOT_WAIT, 2 * self.context.hedge_delay)
                 self._restart = self.generation, at
                 self._wake_by(at)
@@ -171,8 +171,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
                 self.context.finish(self, self._outcome)
         else:
             # Ignore entries of a copy that is not whole: they may have been deleted long ago.
-            if answer.entry is not None and not code & ReplicaCode.UNSYNCED:
-                self._found[owner] = self._received(answer.entry)
+            if response.entry is not None and not code & ReplicaCode.UNSYNCED:
+                self._found[owner] = self._from_wire(response.entry)
             self.votes.add(owner, synced=not code & ReplicaCode.UNSYNCED)
             if self.votes.done:
                 self._decide(now)
@@ -189,7 +189,9 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         An accept waits for all answers before that. If no owner has stored the entry, it has had no
         effect.
         """
-        if self.votes.possible or (self._accepting is not None and (self._asked or self._to_retry)):
+        if self.votes.possible or (
+            self._accepting is not None and (self._outstanding or self._to_retry)
+        ):
             return
         if self._acks == 0:
             self._tried_ballots.pop(self._ballot, None)
@@ -251,7 +253,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._accepting, self._outcome, self._acks = entry, outcome, 0
         self._full.clear()
         up = self._start_votes(self.context.ring.replica_sets[self.slot])
-        self._ask_all(up)
+        self._send_to_all(up)
 
     def _conflict(self, newest: bytes | None) -> MicroosError | None:
         """Return the error if the condition does not hold, else None."""

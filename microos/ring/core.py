@@ -85,7 +85,7 @@ class RingResponseReceived(msgspec.Struct, frozen=True, gc=False):
     """The answer to an `SendRingRequest`."""
 
     token: int
-    answer: AnyRingResponse
+    response: AnyRingResponse
 
 
 class RingRequestFailed(msgspec.Struct, frozen=True, gc=False):
@@ -111,7 +111,7 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
     zones: Mapping[NodeId, str] = {}
 
     @staticmethod
-    def of(views: Iterable[RingMemberView]) -> LiveMembersChanged:
+    def from_views(views: Iterable[RingMemberView]) -> LiveMembersChanged:
         """Create the message from a member table."""
         up = [view for view in views if view.state in ("alive", "suspect")]
         return LiveMembersChanged(
@@ -141,10 +141,10 @@ class SendRingRequest(msgspec.Struct, frozen=True, gc=False):
 class StoreEffects(msgspec.Struct, frozen=True, gc=False):
     """The work for the driver after a turn of the core."""
 
-    asks: tuple[SendRingRequest, ...]
+    requests: tuple[SendRingRequest, ...]
     done: tuple[tuple[int, object], ...]
     """(operation, result): a version, an entry or None, a page of names, or a MicroosError."""
-    answers: tuple[tuple[int, CoordinateResponse | KeyChangesResponse], ...]
+    responses: tuple[tuple[int, CoordinateResponse | KeyChangesResponse], ...]
     """(handle given to `serve`, answer)."""
 
 
@@ -201,7 +201,7 @@ class StoreCore:
         self._operations: dict[int, RingOperation] = {}
         self._timers: DeadlineQueue[int] = DeadlineQueue()
         self._armed: dict[int, float] = {}
-        self._asked: dict[
+        self._outstanding: dict[
             int,
             tuple[RingOperation, ReplicaOwner, int]
             | tuple[RingResponseHandler, ReplicaOwner, None],
@@ -218,9 +218,9 @@ class StoreCore:
         self._coordinator_links = CoordinatorLinks()
         self._handovers: dict[int, SlotHandover] = {}
         """Writes that hand over entries of a slot."""
-        self._asks: list[SendRingRequest] = []
+        self._requests: list[SendRingRequest] = []
         self._done: list[tuple[int, object]] = []
-        self._answers: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
+        self._responses: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
 
     @property
     def ring(self) -> Ring:
@@ -228,7 +228,7 @@ class StoreCore:
 
     @property
     def hedge_delay(self) -> float:
-        return self.reads.answer_timeout
+        return self.reads.response_timeout
 
     # Requests of users.
 
@@ -238,8 +238,8 @@ class StoreCore:
         name: bytes,
         value: bytes | None,
         *,
-        left: int,
-        one: bool,
+        ttl_ms: int,
+        consistency_one: bool,
         version: Version | None,
         deadline: float,
         now: float,
@@ -258,24 +258,30 @@ class StoreCore:
         """
         number = self._take_number(now)
         if version is None:
-            entry = _entry(NO_VERSION, value, left, flags=flags)
-            if self.writes.begin(number, slot, name, entry, consistency_one=one, deadline=deadline):
+            entry = _entry(NO_VERSION, value, ttl_ms, flags=flags)
+            if self.writes.begin(
+                number, slot, name, entry, consistency_one=consistency_one, deadline=deadline
+            ):
                 return number
         else:
-            entry = _entry(version.to_bytes(len(NO_VERSION), "big"), value, left, flags=flags)
+            entry = _entry(version.to_bytes(len(NO_VERSION), "big"), value, ttl_ms, flags=flags)
             self.stamps.observe(stamp_of(entry), now)
-        self.start(PutOperation(self, number, slot, name, deadline, one, entry=entry))
+        self.start(PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry))
         return number
 
-    def get(self, slot: int, name: bytes, *, one: bool, deadline: float, now: float) -> int:
+    def get(
+        self, slot: int, name: bytes, *, consistency_one: bool, deadline: float, now: float
+    ) -> int:
         """Begin a read; return its number. Its result is an entry in wire format, or None."""
         number = self._take_number(now)
-        if not self.reads.begin(number, slot, name, consistency_one=one, deadline=deadline):
-            self.start(GetOperation(self, number, slot, name, deadline, one))
+        if not self.reads.begin(
+            number, slot, name, consistency_one=consistency_one, deadline=deadline
+        ):
+            self.start(GetOperation(self, number, slot, name, deadline, consistency_one))
         return number
 
     def get_many(
-        self, names: list[tuple[int, bytes]], *, one: bool, deadline: float, now: float
+        self, names: list[tuple[int, bytes]], *, consistency_one: bool, deadline: float, now: float
     ) -> int:
         """Begin to read some (slot, name); return its number. Its result is that of `GetManyOperation`."""
         number = self._take_number(now)
@@ -286,7 +292,7 @@ class StoreCore:
                 0,
                 b"",
                 deadline,
-                one,
+                consistency_one,
                 replica=self.replica,
                 routes=self._routes,
                 names=names,
@@ -306,7 +312,7 @@ class StoreCore:
         name: bytes,
         value: bytes | None,
         *,
-        left: int,
+        ttl_ms: int,
         condition: Version,
         deadline: float,
         now: float,
@@ -323,7 +329,7 @@ class StoreCore:
             flags: As for `put`.
         """
         flags |= CONDITIONAL | KEEPS_EXPIRY if keeps_expiry else CONDITIONAL
-        entry = _entry(NO_VERSION, value, left, flags=flags)
+        entry = _entry(NO_VERSION, value, ttl_ms, flags=flags)
         return self._relay(slot, name, entry, condition, deadline, now, is_update=is_update)
 
     def begin_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
@@ -404,7 +410,7 @@ class StoreCore:
         condition: Version | None,
         deadline: float,
         *,
-        asker: NodeId | None = None,
+        origin: NodeId | None = None,
         is_update: bool = False,
     ) -> None:
         """Queue a conditional operation behind the earlier ones on its key.
@@ -421,13 +427,13 @@ class StoreCore:
             deadline,
             entry=entry,
             condition=condition,
-            updater=asker if is_update and entry is None else None,
+            updater=origin if is_update and entry is None else None,
         )
         key = (slot, name)
         queue = self._queues.setdefault(key, deque())
         if (
             queue
-            and queue[0].updater == asker
+            and queue[0].updater == origin
             and queue[0].is_held
             and (is_update or entry is None)
         ):
@@ -490,15 +496,15 @@ class StoreCore:
         if isinstance(request, WatchKeysRequest | PollKeysRequest):
             return self._watch(request, sender, now, handle)
         if not isinstance(request, CoordinateRequest | ForwardToCoordinator):
-            answer = self.replica.serve(request, now)  # type: ignore[arg-type]
+            response = self.replica.serve(request, now)  # type: ignore[arg-type]
             if (
-                isinstance(answer, CompareDigestsResponse)
-                and answer.different
+                isinstance(response, CompareDigestsResponse)
+                and response.different
                 and sender in self._up
             ):
                 owner = ReplicaOwner(sender, self._up[sender])
-                self.anti_entropy.pull_different(owner, answer.different)
-            return answer
+                self.anti_entropy.pull_different(owner, response.different)
+            return response
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return CoordinateResponse(ReplicaCode.WRONG_BOOT, self.ring.revision, self.stamp())
@@ -508,13 +514,13 @@ class StoreCore:
             return None
         outcome = self._deduplicator.outcome(request)
         if outcome is not None:
-            return self._answer_of(outcome)
+            return self._response_for(outcome)
         number = self._next_number()
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_RELAYED_MAX:
             # A duplicate must not take effect after this rejection.
             self._deduplicator.end(number, error := coordinator_overloaded_error())
-            return self._answer_of(error)
+            return self._response_for(error)
         self._handles[number] = handle
         deadline = now + request.budget_ms / 1000.0
         self._coordinate(
@@ -524,7 +530,7 @@ class StoreCore:
             request.entry,
             version_to_int(request.condition),
             deadline,
-            asker=sender if request.id is None else request.id[0],
+            origin=sender if request.id is None else request.id[0],
             is_update=request.is_update,
         )
         return None
@@ -534,7 +540,7 @@ class StoreCore:
     ) -> CoordinateResponse | None:
         """Pass a request on to its coordinator, which the sender can't reach."""
         if len(self._handles) >= limits.KV_RELAYED_MAX:
-            return CoordinateResponse(ReplicaCode.REFUSED, self.ring.revision, self.stamp())
+            return CoordinateResponse(ReplicaCode.REJECTED, self.ring.revision, self.stamp())
         request, number = forward.request, self._next_number()
         self._handles[number] = handle
         self.start(
@@ -562,10 +568,10 @@ class StoreCore:
         elif self._watchers.poll(sender, request.stream, handle, now):
             return None
         else:
-            code = ReplicaCode.REFUSED
+            code = ReplicaCode.REJECTED
         return KeyChangesResponse(code, self.ring.revision, self.stamp())
 
-    def _answer_watchers(self) -> None:
+    def _respond_to_polls(self) -> None:
         """Respond to the polls whose streams have changes, or that have waited long enough."""
         store, now_ms = self.replica.store, int(self.now * 1000.0)
         changed, store.changed = store.changed, {}
@@ -581,7 +587,7 @@ class StoreCore:
             response = KeyChangesResponse(
                 ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads)
             )
-            self._answers.append((handle, response))
+            self._responses.append((handle, response))
 
     # The interface of every core: receive, wake, deadline, take.
 
@@ -594,9 +600,9 @@ class StoreCore:
         self.now = now
         match message:
             case RingResponseReceived():
-                self._ask_ended(message.token, message.answer, True, now)
+                self._on_request_finished(message.token, message.response, True, now)
             case RingRequestFailed():
-                self._ask_ended(message.token, None, message.sent, now)
+                self._on_request_finished(message.token, None, message.sent, now)
             case RingChanged():
                 self._change_ring(message, now)
             case LiveMembersChanged():
@@ -640,19 +646,19 @@ class StoreCore:
         self.reads.send()
         self.writes.send()
         if self.replica.store.changed or self._watchers.ready:
-            self._answer_watchers()
-        effects = StoreEffects(tuple(self._asks), tuple(self._done), tuple(self._answers))
-        self._asks.clear()
+            self._respond_to_polls()
+        effects = StoreEffects(tuple(self._requests), tuple(self._done), tuple(self._responses))
+        self._requests.clear()
         self._done.clear()
-        self._answers.clear()
+        self._responses.clear()
         return effects
 
     @property
     def has_effects(self) -> bool:
         return bool(
-            self._asks
+            self._requests
             or self._done
-            or self._answers
+            or self._responses
             or self.reads.has_requests
             or self.writes.has_requests
             or self.replica.store.changed
@@ -666,29 +672,31 @@ class StoreCore:
 
     # Answers.
 
-    def _ask_ended(
-        self, token: int, answer: AnyRingResponse | None, sent: bool, now: float
+    def _on_request_finished(
+        self, token: int, response: AnyRingResponse | None, sent: bool, now: float
     ) -> None:
-        asked = self._asked.pop(token, None)
-        if asked is None:
+        outstanding = self._outstanding.pop(token, None)
+        if outstanding is None:
             return
-        target, owner, generation = asked
-        if answer is not None:
+        target, owner, generation = outstanding
+        if response is not None:
             try:
-                self.stamps.observe(answer.stamp, now)
+                self.stamps.observe(response.stamp, now)
             except RemoteProtocolError:
-                answer, sent = None, True
+                response, sent = None, True
             else:
-                is_rejected = answer.code & ReplicaCode.LATE
-                answer = None if is_rejected else self._transit.received(answer, owner.node_id, now)
+                is_rejected = response.code & ReplicaCode.LATE
+                response = (
+                    None if is_rejected else self._transit.received(response, owner.node_id, now)
+                )
         if not isinstance(target, RingOperation):
-            target.answered(owner, answer, now)
+            target.on_response(owner, response, now)
             return
         if target.number in self._operations and target.generation == generation:
-            if isinstance(answer, target.response_type):
-                target.answered(owner, answer, now)
+            if isinstance(response, target.response_type):
+                target.on_response(owner, response, now)
             else:
-                target.unanswered(owner, sent, now)
+                target.on_no_response(owner, sent, now)
             self._arm(target)
 
     # The ring.
@@ -730,24 +738,28 @@ class StoreCore:
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
 
-    def ask(self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest) -> None:
+    def send_request(
+        self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest
+    ) -> None:
         if owner == self.me:
-            answer = self.replica.serve(request, self.now)  # type: ignore[arg-type]
-            operation.answered(owner, answer, self.now)
+            response = self.replica.serve(request, self.now)  # type: ignore[arg-type]
+            operation.on_response(owner, response, self.now)
             return
         self._token += 1
-        self._asked[self._token] = (operation, owner, operation.generation)
+        self._outstanding[self._token] = (operation, owner, operation.generation)
         self._transit.sending(request, self.now)
-        self._asks.append(SendRingRequest(self._token, owner, request, operation.deadline))
+        self._requests.append(SendRingRequest(self._token, owner, request, operation.deadline))
 
     def send_background_request(
         self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
     ) -> None:
         assert owner != self.me
         self._token += 1
-        self._asked[self._token] = (requester, owner, None)
+        self._outstanding[self._token] = (requester, owner, None)
         self._transit.sending(request, self.now)
-        self._asks.append(SendRingRequest(self._token, owner, request, self.now + INTERNAL_TIMEOUT))
+        self._requests.append(
+            SendRingRequest(self._token, owner, request, self.now + INTERNAL_TIMEOUT)
+        )
 
     def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
         number = self._next_number()
@@ -766,7 +778,7 @@ class StoreCore:
             entry,
             condition,
             relay.deadline,
-            asker=self.me.node_id,
+            origin=self.me.node_id,
             is_update=is_update,
         )
 
@@ -775,7 +787,7 @@ class StoreCore:
         if operation is not None:
             self.finish(operation, result)
         else:
-            self._done.append((number, self._for_caller(result)))
+            self._done.append((number, self._to_caller_format(result)))
 
     def finish(self, operation: RingOperation, result: object) -> None:
         if operation.number not in self._operations:
@@ -806,16 +818,16 @@ class StoreCore:
         elif number in self._handles:
             for handle in (self._handles.pop(number), *self._deduplicator.end(number, result)):
                 if handle:
-                    response = self._transit.sending(self._answer_of(result), self.now)
-                    self._answers.append((handle, response))
+                    response = self._transit.sending(self._response_for(result), self.now)
+                    self._responses.append((handle, response))
         else:
-            self._done.append((number, self._for_caller(result)))
+            self._done.append((number, self._to_caller_format(result)))
 
-    def _for_caller(self, result: object) -> object:
+    def _to_caller_format(self, result: object) -> object:
         """Return a result for the caller. An entry gets the time to live that remains."""
         return to_wire(result, int(self.now * 1000.0)) if isinstance(result, bytes) else result
 
-    def _answer_of(self, result: object) -> CoordinateResponse:
+    def _response_for(self, result: object) -> CoordinateResponse:
         """Return the answer to the node that has requested an operation with this result."""
         revision, stamp = self.ring.revision, self.stamp()
         if isinstance(result, CoordinateResponse):
@@ -831,7 +843,7 @@ class StoreCore:
             return CoordinateResponse(
                 ReplicaCode.OK, revision, stamp, result.to_bytes(len(NO_VERSION), "big")
             )
-        entry = self._for_caller(result)
+        entry = self._to_caller_format(result)
         assert entry is None or isinstance(entry, bytes)
         return CoordinateResponse(ReplicaCode.OK, revision, stamp, entry=entry)
 
@@ -900,7 +912,7 @@ class StoreCore:
         assert self._handovers.keys() <= self._operations.keys()
 
 
-def _entry(version: bytes, value: bytes | None, left: int, *, flags: int = 0) -> bytes:
+def _entry(version: bytes, value: bytes | None, ttl_ms: int, *, flags: int = 0) -> bytes:
     if value is None:
         return pack_entry(version, end=0, flags=flags | TOMBSTONE, value=b"")
-    return pack_entry(version, end=left, flags=flags, value=value)
+    return pack_entry(version, end=ttl_ms, flags=flags, value=value)

@@ -194,10 +194,10 @@ def to_wire(entry: bytes, now: int) -> bytes:
     """
     if entry[16:22] == NO_EXPIRY:
         return entry
-    left = expiry_of(entry) - now
-    if left <= 0:
+    ttl_ms = expiry_of(entry) - now
+    if ttl_ms <= 0:
         return expire_if_due(entry, now)
-    return entry[:16] + left.to_bytes(6, "big") + entry[22:]
+    return entry[:16] + ttl_ms.to_bytes(6, "big") + entry[22:]
 
 
 def from_wire(entry: bytes, now: int) -> bytes:
@@ -211,5 +211,5 @@ def from_wire(entry: bytes, now: int) -> bytes:
 
 def ttl_to_ms(ttl: float | None) -> int:
     """Return a time to live in ms, rounded up; 0 (no expiry) for None or if it is too long."""
-    left = inf if ttl is None else ttl * 1000.0
-    return ceil(left) if left < EXPIRY_MAX else 0
+    ttl_ms = inf if ttl is None else ttl * 1000.0
+    return ceil(ttl_ms) if ttl_ms < EXPIRY_MAX else 0

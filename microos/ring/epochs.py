@@ -96,7 +96,7 @@ class RingState(msgspec.Struct, frozen=True):
     """The next owners of each slot; an empty row means that the slot is settled."""
     positions: tuple[Revision, ...] = _NO_POSITIONS
     """For each slot, the revision of the command that last changed it."""
-    gone: Mapping[ReplicaOwner, DecommissionReason] = msgspec.field(default_factory=dict)
+    decommissioned: Mapping[ReplicaOwner, DecommissionReason] = msgspec.field(default_factory=dict)
     """Owners in some chain that are proven dead, sorted."""
     newest: Mapping[NodeId, tuple[Incarnation, BootId]] = msgspec.field(default_factory=dict)
     """The newest known boot of each node that is a member or an owner, sorted by node. A proposer
@@ -106,7 +106,7 @@ class RingState(msgspec.Struct, frozen=True):
 
     def joint(self) -> tuple[int, ...]:
         """Return the joint slots, ascending."""
-        return tuple(slot for slot, row in enumerate(self.next) if row)
+        return tuple(slot for slot, replica_set in enumerate(self.next) if replica_set)
 
     def owners(self) -> tuple[ReplicaOwner, ...]:
         """Return all owners of any slot, sorted."""
@@ -118,11 +118,11 @@ class RingState(msgspec.Struct, frozen=True):
         Cost:
             About 1 ms.
         """
-        replica_sets = [_active_sets(*rows) for rows in zip(self.current, self.next, strict=True)]
+        replica_sets = [_active_sets(*pair) for pair in zip(self.current, self.next, strict=True)]
         if before is not None:
             both = zip(before.replica_sets, replica_sets, strict=True)
             replica_sets = [old if old == new else new for old, new in both]
-        all_owners = tuple(distinct_owners(chain) if chain else () for chain in replica_sets)
+        all_owners = tuple(distinct_owners(sets) if sets else () for sets in replica_sets)
         holdings: dict[ReplicaOwner, list[int]] = {}
         for slot, owners in enumerate(all_owners):
             for owner in owners:
@@ -134,7 +134,7 @@ class RingState(msgspec.Struct, frozen=True):
             tuple(replica_sets),
             all_owners,
             self.positions,
-            self.gone,
+            self.decommissioned,
             {owner: tuple(slots) for owner, slots in holdings.items()},
             self.paused,
         )
@@ -146,16 +146,19 @@ class RingState(msgspec.Struct, frozen=True):
         assert len(self.current) == len(self.next) == len(self.positions) == SLOTS
         assert bool(self.number) == bool(self.members)
         newest = _place_replicas(self.members, PlacementCache())
-        for slot, row in enumerate(newest):
-            assert row == (self.next[slot] or self.current[slot])
-            assert self.next[slot] != self.current[slot] or not row
-            assert bool(row) == (self.positions[slot] > 0)
+        for slot, replica_set in enumerate(newest):
+            assert replica_set == (self.next[slot] or self.current[slot])
+            assert self.next[slot] != self.current[slot] or not replica_set
+            assert bool(replica_set) == (self.positions[slot] > 0)
             assert self.positions[slot] <= self.revision
         owners = self.owners()
-        assert list(self.gone) == [owner for owner in owners if owner in self.gone]
+        assert list(self.decommissioned) == [
+            owner for owner in owners if owner in self.decommissioned
+        ]
         # Only an operator can declare a present member dead.
         assert all(
-            self.gone.get(member.owner, DecommissionReason.OPERATOR) is DecommissionReason.OPERATOR
+            self.decommissioned.get(member.owner, DecommissionReason.OPERATOR)
+            is DecommissionReason.OPERATOR
             for member in self.members
         )
         assert list(self.newest) == sorted({*nodes, *(owner.node_id for owner in owners)})
@@ -171,7 +174,7 @@ class ProposeRingEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The number after the newest epoch. So one of two concurrent proposals is refused."""
     members: tuple[RingMember, ...]
     """Sorted by node, each once; at least one."""
-    gone: tuple[ReplicaOwner, ...] = ()
+    decommissioned: tuple[ReplicaOwner, ...] = ()
     """Owners that will not answer again: they have left, or restarted without taking part."""
     digest: int = 0
     """Digest of the table that the proposer has computed (`placement.digest`)."""
@@ -241,7 +244,7 @@ class RingTransition(msgspec.Struct, frozen=True):
 
 
 def apply(
-    state: RingState, command: RingCommand, revision: Revision, kept: PlacementCache | None = None
+    state: RingState, command: RingCommand, revision: Revision, cache: PlacementCache | None = None
 ) -> RingTransition:
     """Apply one command to the state.
 
@@ -257,11 +260,11 @@ def apply(
     assert revision > state.revision
     match command:
         case ProposeRingEpoch():
-            refusal = _validate_proposal(state, command)
+            rejection = _validate_proposal(state, command)
             return (
-                RingTransition(state, refusal)
-                if refusal
-                else _propose(state, command, revision, kept)
+                RingTransition(state, rejection)
+                if rejection
+                else _propose(state, command, revision, cache)
             )
         case SettleSlots():
             return _settle(state, command, revision)
@@ -305,11 +308,11 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
             f"members with a node, a boot, a weight of 1..{limits.RING_WEIGHT_MAX} "
             f"and a zone of at most {limits.LABEL_LENGTH} bytes, with its region or none"
         )
-    if any(owner in proposed for owner in command.gone):
+    if any(owner in proposed for owner in command.decommissioned):
         return _bad_request("gone owners that are not members")
     if command.digest != digest(members, REPLICAS):
         return _bad_request("the digest that this version of microos computes for the table")
-    if any(owner in proposed for owner in state.gone):
+    if any(owner in proposed for owner in state.decommissioned):
         return _stale("a proposed member is known to be gone")
     for member in members:
         incarnation, boot = state.newest.get(member.node_id, (member.incarnation, member.boot))
@@ -339,27 +342,29 @@ def _stale(found: str) -> RingCommandRejected:
 
 
 def _propose(
-    state: RingState, command: ProposeRingEpoch, revision: Revision, kept: PlacementCache | None
+    state: RingState, command: ProposeRingEpoch, revision: Revision, cache: PlacementCache | None
 ) -> RingTransition:
-    newest = _place_replicas(command.members, kept)
+    newest = _place_replicas(command.members, cache)
     current, next = list(state.current), list(state.next)
     changed: dict[int, None] = {}
-    for slot, row in enumerate(newest):
-        if row == (next[slot] or current[slot]):
+    for slot, replica_set in enumerate(newest):
+        if replica_set == (next[slot] or current[slot]):
             continue
         changed[slot] = None
         if not current[slot]:
-            current[slot] = row  # The first epoch: there are no owners to pull from.
+            current[slot] = replica_set  # The first epoch: there are no owners to pull from.
         else:
-            next[slot] = () if row == current[slot] else row
-    gone = {**state.gone, **_decommissioned_by(state, command)}
+            next[slot] = () if replica_set == current[slot] else replica_set
+    decommissioned = {**state.decommissioned, **_decommissioned_by(state, command)}
     proposed = msgspec.structs.replace(state, number=command.number, members=command.members)
-    after = _with_replica_sets(proposed, revision, current, next, changed, gone)
+    after = _with_replica_sets(proposed, revision, current, next, changed, decommissioned)
     joint = sum(map(bool, next))
     notes: list[RingDiagnostic] = [
         RingEpochProposed(command.number, revision, len(command.members), len(changed), joint)
     ]
-    newly_decommissioned = tuple(owner for owner in after.gone if owner not in state.gone)
+    newly_decommissioned = tuple(
+        owner for owner in after.decommissioned if owner not in state.decommissioned
+    )
     if newly_decommissioned:
         notes.append(OwnersDecommissioned(revision, newly_decommissioned))
     return RingTransition(after, _result(after, len(changed)), tuple(notes))
@@ -372,7 +377,7 @@ def _decommissioned_by(
     boots = {member.node_id: member.boot for member in command.members}
     replaced = [o for o in state.owners() if boots.get(o.node_id, o.boot) != o.boot]
     return {
-        **dict.fromkeys(command.gone, DecommissionReason.LEFT),
+        **dict.fromkeys(command.decommissioned, DecommissionReason.LEFT),
         **dict.fromkeys(replaced, DecommissionReason.BOOT),
     }
 
@@ -392,11 +397,11 @@ def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingT
             changed[slot] = None
     if not changed:
         return RingTransition(state, _result(state))
-    after = _with_replica_sets(state, revision, current, next, changed, state.gone)
+    after = _with_replica_sets(state, revision, current, next, changed, state.decommissioned)
     notes: list[RingDiagnostic] = [SlotsSettled(revision, len(changed), sum(map(bool, next)))]
     lost = tuple(slot for slot in changed if slot in lossy)
     if lost:
-        former = [o for slot in lost for o in state.current[slot] if o in state.gone]
+        former = [o for slot in lost for o in state.current[slot] if o in state.decommissioned]
         notes.append(ReplicasLost(revision, lost, tuple(sorted({*former}))))
     return RingTransition(after, _result(after, len(changed)), tuple(notes))
 
@@ -408,12 +413,19 @@ def _decommission(
     state: RingState, command: DecommissionOwners, revision: Revision
 ) -> RingTransition:
     named = {*command.owners}
-    newly_decommissioned = tuple(o for o in state.owners() if o in named and o not in state.gone)
+    newly_decommissioned = tuple(
+        o for o in state.owners() if o in named and o not in state.decommissioned
+    )
     if not newly_decommissioned:
         return RingTransition(state, _result(state))
-    gone = {**state.gone, **dict.fromkeys(newly_decommissioned, DecommissionReason.OPERATOR)}
+    decommissioned = {
+        **state.decommissioned,
+        **dict.fromkeys(newly_decommissioned, DecommissionReason.OPERATOR),
+    }
     after = msgspec.structs.replace(
-        state, revision=revision, gone={owner: gone[owner] for owner in sorted(gone)}
+        state,
+        revision=revision,
+        decommissioned={owner: decommissioned[owner] for owner in sorted(decommissioned)},
     )
     return RingTransition(
         after,
@@ -442,7 +454,7 @@ def _with_replica_sets(
     current: list[ReplicaSet],
     next: list[ReplicaSet],
     changed: Mapping[int, None],
-    gone: Mapping[ReplicaOwner, DecommissionReason],
+    decommissioned: Mapping[ReplicaOwner, DecommissionReason],
 ) -> RingState:
     """Return the state with new chains, without records of former owners and nodes."""
     owners = _owners(current, next)
@@ -458,19 +470,21 @@ def _with_replica_sets(
             revision if slot in changed else position
             for slot, position in enumerate(state.positions)
         ),
-        gone={owner: gone[owner] for owner in owners if owner in gone},
+        decommissioned={
+            owner: decommissioned[owner] for owner in owners if owner in decommissioned
+        },
         newest={node_id: newest[node_id] for node_id in nodes},
     )
 
 
 def _place_replicas(
-    members: Iterable[RingMember], kept: PlacementCache | None
+    members: Iterable[RingMember], cache: PlacementCache | None
 ) -> tuple[ReplicaSet, ...]:
     """Return the owners of each slot; equal rows are the same object."""
     owners = [member.owner for member in members]
-    found = placement_table(members, REPLICAS, kept)
-    rows = {indexes: tuple(owners[index] for index in indexes) for indexes in found}
-    return tuple(rows[indexes] for indexes in found)
+    found = placement_table(members, REPLICAS, cache)
+    replica_sets = {indexes: tuple(owners[index] for index in indexes) for indexes in found}
+    return tuple(replica_sets[indexes] for indexes in found)
 
 
 def _active_sets(current: ReplicaSet, next: ReplicaSet) -> ReplicaSets:
@@ -480,8 +494,8 @@ def _active_sets(current: ReplicaSet, next: ReplicaSet) -> ReplicaSets:
 
 
 def _owners(current: Iterable[ReplicaSet], next: Iterable[ReplicaSet]) -> tuple[ReplicaOwner, ...]:
-    rows = {**dict.fromkeys(current), **dict.fromkeys(next)}
-    return tuple(sorted({owner for row in rows for owner in row}))
+    replica_sets = {**dict.fromkeys(current), **dict.fromkeys(next)}
+    return tuple(sorted({owner for replica_set in replica_sets for owner in replica_set}))
 
 
 def _result(state: RingState, count: int = 0) -> RingCommandResult:
@@ -499,7 +513,7 @@ class _RingSnapshot(msgspec.Struct, frozen=True, array_like=True):
     current: bytes
     next: bytes
     positions: bytes
-    gone: tuple[tuple[ReplicaOwner, DecommissionReason], ...]
+    decommissioned: tuple[tuple[ReplicaOwner, DecommissionReason], ...]
     newest: tuple[tuple[NodeId, Incarnation, BootId], ...]
     paused: str
 
@@ -515,12 +529,14 @@ def encode_state(state: RingState) -> bytes:
     owners = state.owners()
     index = {owner: number for number, owner in enumerate(owners)}
 
-    def packed(rows: tuple[ReplicaSet, ...]) -> bytes:
+    def packed(replica_sets: tuple[ReplicaSet, ...]) -> bytes:
         encoded = {
-            row: _REPLICA_SET.pack(*(index[o] for o in row), *[_NO_OWNER] * (REPLICAS - len(row)))
-            for row in dict.fromkeys(rows)
+            replica_set: _REPLICA_SET.pack(
+                *(index[o] for o in replica_set), *[_NO_OWNER] * (REPLICAS - len(replica_set))
+            )
+            for replica_set in dict.fromkeys(replica_sets)
         }
-        return b"".join([encoded[row] for row in rows])
+        return b"".join([encoded[replica_set] for replica_set in replica_sets])
 
     return encode(
         _RingSnapshot(
@@ -531,7 +547,7 @@ def encode_state(state: RingState) -> bytes:
             packed(state.current),
             packed(state.next),
             _POSITIONS.pack(*state.positions),
-            tuple(state.gone.items()),
+            tuple(state.decommissioned.items()),
             tuple((node_id, *known) for node_id, known in state.newest.items()),
             state.paused,
         )
@@ -553,7 +569,7 @@ def decode_state(data: bytes) -> RingState:
             _unpack_replica_sets(found.current, found.owners),
             _unpack_replica_sets(found.next, found.owners),
             _POSITIONS.unpack(found.positions),
-            dict(found.gone),
+            dict(found.decommissioned),
             {node_id: (incarnation, boot) for node_id, incarnation, boot in found.newest},
             found.paused,
         )
@@ -565,8 +581,8 @@ def decode_state(data: bytes) -> RingState:
 def _unpack_replica_sets(data: bytes, owners: tuple[ReplicaOwner, ...]) -> tuple[ReplicaSet, ...]:
     if len(data) != SLOTS * _REPLICA_SET.size:
         raise IndexError(f"{len(data)} bytes of rows")
-    rows: dict[tuple[int, ...], ReplicaSet] = {}
+    replica_sets: dict[tuple[int, ...], ReplicaSet] = {}
     for indexes in _REPLICA_SET.iter_unpack(data):
-        if indexes not in rows:
-            rows[indexes] = tuple(owners[index] for index in indexes if index != _NO_OWNER)
-    return tuple(rows[indexes] for indexes in _REPLICA_SET.iter_unpack(data))
+        if indexes not in replica_sets:
+            replica_sets[indexes] = tuple(owners[index] for index in indexes if index != _NO_OWNER)
+    return tuple(replica_sets[indexes] for indexes in _REPLICA_SET.iter_unpack(data))

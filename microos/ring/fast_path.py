@@ -122,13 +122,15 @@ class SlotRouteCache:
 
     def _find(self, slot: int) -> SlotRoute | None:
         context = self._context
-        chain = context.replica.ring.replica_sets[slot]
-        if len(chain) != 1:
+        replica_sets = context.replica.ring.replica_sets[slot]
+        if len(replica_sets) != 1:
             return None
-        row, me = chain[0], context.me
-        others = tuple([owner for owner in row if owner != me and context.is_up(owner)])
+        replica_set, me = replica_sets[0], context.me
+        others = tuple([owner for owner in replica_set if owner != me and context.is_up(owner)])
         near = tuple([owner for owner in others if context.is_near(owner.node_id)])
-        return SlotRoute(me in row, others, near, quorum_size(len(row)) - (me in row))
+        return SlotRoute(
+            me in replica_set, others, near, quorum_size(len(replica_set)) - (me in replica_set)
+        )
 
     def invalidate(self) -> None:
         """Drop all routes: the ring has changed, or a member has come or gone."""
@@ -154,18 +156,20 @@ class InFlightBatch(msgspec.Struct, eq=False):
     """When operations without an answer fall back [s]."""
 
     @property
-    def is_answered(self) -> bool:
+    def is_complete(self) -> bool:
         return not (self.numbers or self.clocks)
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
         numbers, self.numbers = self.numbers, []
         clocks, self.clocks = self.clocks, []
-        if answer is not None:
+        if response is not None:
             self.batcher.observe_latency(now - self.sent)
         if clocks:
-            self.batcher.clock_received(clocks, answer, self.revision)
+            self.batcher.clock_received(clocks, response, self.revision)
         if numbers:
-            self.batcher.answered(numbers, answer, self.revision, now)
+            self.batcher.on_response(numbers, response, self.revision, now)
 
 
 class UnsentBatch(msgspec.Struct, gc=False):
@@ -188,7 +192,7 @@ class FastPathBatcher(Generic[W]):
     def __init__(self, context: FastPathContext, routes: SlotRouteCache, timeout: float) -> None:
         self._context = context
         self._routes = routes
-        self._timeout_min = self.answer_timeout = timeout
+        self._timeout_min = self.response_timeout = timeout
         """How long to wait for an answer before other owners are asked [s]."""
         self._latency = 0.0
         """Average time until an answer, smoothed [s]."""
@@ -205,7 +209,7 @@ class FastPathBatcher(Generic[W]):
     def observe_latency(self, seconds: float) -> None:
         """Update the average latency."""
         self._latency += (min(seconds, LATENCY_MAX) - self._latency) / 8.0
-        self.answer_timeout = max(self._timeout_min, LATE_FACTOR * self._latency)
+        self.response_timeout = max(self._timeout_min, LATE_FACTOR * self._latency)
 
     def _next_batch(self, owner: ReplicaOwner, with_entries: bool) -> UnsentBatch:
         """Return the next request to this owner, so that the caller can add to it."""
@@ -219,7 +223,7 @@ class FastPathBatcher(Generic[W]):
     def send(self) -> None:
         """Send the collected requests, in pages."""
         batches, self._next_batches = self._next_batches, {}
-        context, late_at = self._context, self._context.now + self.answer_timeout
+        context, late_at = self._context, self._context.now + self.response_timeout
         if self._batches:
             # Keep the order, although the timeout changes.
             late_at = max(late_at, self._batches[-1].late_at)
@@ -249,14 +253,14 @@ class FastPathBatcher(Generic[W]):
     ) -> RingRequest:
         raise NotImplementedError
 
-    def answered(
-        self, numbers: list[int], answer: AnyRingResponse | None, revision: int, now: float
+    def on_response(
+        self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
         """Process an owner's answer, based on a ring revision; None: there will be no answer."""
         raise NotImplementedError
 
     def clock_received(
-        self, numbers: list[int], answer: AnyRingResponse | None, revision: int
+        self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
         """Count the owner's clock for these writes; None: the owner has failed."""
         raise NotImplementedError
@@ -269,7 +273,7 @@ class FastPathBatcher(Generic[W]):
     @property
     def deadline(self) -> float:
         """When `wake` is next needed [s]."""
-        while self._batches and self._batches[0].is_answered:
+        while self._batches and self._batches[0].is_complete:
             self._batches.popleft()
         return self._batches[0].late_at if self._batches else inf
 
@@ -317,7 +321,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     ) -> bool:
         """Begin a read; return False if it needs a `GetOperation`. Cost: 1 µs."""
         context, route = self._context, self._routes.of(slot)
-        if route is None or deadline < context.now + self.answer_timeout:
+        if route is None or deadline < context.now + self.response_timeout:
             return False
         is_owner = route.is_owner
         if is_owner and slot not in context.replica.synced:
@@ -358,8 +362,8 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
             owner.boot, revision, stamp, items, len(items) if with_entries else 0
         )
 
-    def answered(
-        self, numbers: list[int], answer: AnyRingResponse | None, revision: int, now: float
+    def on_response(
+        self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
         """Process the answer of one owner. End the reads on which all owners that were asked agree.
 
@@ -370,8 +374,8 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         store, positions = context.replica.store, context.replica.ring.positions
         heads: tuple[bytes, ...] = ()
         entries: tuple[bytes | None, ...] = ()
-        if isinstance(answer, MultiReadResponse) and len(answer.heads) == len(numbers):
-            heads, entries = answer.heads, answer.entries
+        if isinstance(response, MultiReadResponse) and len(response.heads) == len(numbers):
+            heads, entries = response.heads, response.entries
         for index, number in enumerate(numbers):
             read = waiting.get(number)
             if read is None:
@@ -457,7 +461,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             entry: In wire format, without a version; its time to live begins now.
         """
         context, route = self._context, self._routes.of(slot)
-        if route is None or deadline < context.now + self.answer_timeout:
+        if route is None or deadline < context.now + self.response_timeout:
             return False
         if route.is_owner and slot not in context.replica.synced:
             return False  # This node's clock may be below acknowledged versions.
@@ -477,15 +481,15 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         return True
 
     def clock_received(
-        self, numbers: list[int], answer: AnyRingResponse | None, revision: int
+        self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
         waiting, positions = self._waiting, self._context.replica.ring.positions
         # The clock of an owner with another ring, or with a copy that is not whole, may be below
         # acknowledged versions.
         counts = (
-            isinstance(answer, MultiWriteResponse)
-            and answer.code == ReplicaCode.OK
-            and answer.revision == revision
+            isinstance(response, MultiWriteResponse)
+            and response.code == ReplicaCode.OK
+            and response.revision == revision
         )
         for number in numbers:
             write = waiting.get(number)
@@ -514,10 +518,10 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             + write.entry[VERSION_SIZE:]
         )
         if route.is_owner:
-            refused = context.replica.write_entry(
+            rejection = context.replica.write_entry(
                 slot, name, entry, context.now, honors_promise=False
             )
-            if refused is not None and refused[0] != ReplicaCode.NEWER_VERSION:
+            if rejection is not None and rejection[0] != ReplicaCode.NEWER_VERSION:
                 self._give_up(number, write)
                 return
         write.entry, write.since = entry, int(context.now * 1000.0)
@@ -546,8 +550,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
     ) -> RingRequest:
         return MultiWriteRequest(owner.boot, revision, stamp, items)
 
-    def answered(
-        self, numbers: list[int], answer: AnyRingResponse | None, revision: int, now: float
+    def on_response(
+        self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
         """Count the acknowledgements of one owner. End the writes that have enough.
 
@@ -555,8 +559,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         """
         waiting, positions = self._waiting, self._context.replica.ring.positions
         codes = b""
-        if isinstance(answer, MultiWriteResponse) and len(answer.codes) == len(numbers):
-            codes = answer.codes
+        if isinstance(response, MultiWriteResponse) and len(response.codes) == len(numbers):
+            codes = response.codes
         for index, number in enumerate(numbers):
             write = waiting.get(number)
             if write is None:

@@ -46,18 +46,18 @@ class ScanOperation(RingOperation, eq=False):
         if context.me in context.ring.holdings:
             # This node answers immediately, so the others are asked first.
             owners.append(context.me)
-        self._ask_all(owners)
+        self._send_to_all(owners)
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         return ScanKeysRequest(owner.boot, self.revision, stamp, self.name, self.after)
 
-    def _answered(self, owner: ReplicaOwner, answer: ScanKeysResponse, now: float) -> None:
-        self._found[owner] = answer
-        if not self._asked:
+    def _on_response(self, owner: ReplicaOwner, response: ScanKeysResponse, now: float) -> None:
+        self._found[owner] = response
+        if not self._outstanding:
             self._conclude(now)
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
-        if not self._asked:
+        if not self._outstanding:
             self._conclude(now)
 
     def _on_wake(self, now: float) -> None:
@@ -72,7 +72,7 @@ class ScanOperation(RingOperation, eq=False):
             self.begin(now)
         elif self._has_quorums():
             self.context.finish(self, self._page())
-        elif not self._asked:
+        elif not self._outstanding:
             self._to_retry = dict.fromkeys(ring.holdings)
             self._wake_by(now + RETRY_BACKOFF.initial)
 
@@ -85,14 +85,14 @@ class ScanOperation(RingOperation, eq=False):
         ring, found = self.context.ring, self._found
         partial = {
             owner: dict.fromkeys(
-                range(SLOTS) if answer.code & ReplicaCode.BEHIND else slots_in(answer.partial)
+                range(SLOTS) if response.code & ReplicaCode.BEHIND else slots_in(response.partial)
             )
-            for owner, answer in found.items()
+            for owner, response in found.items()
         }
         if len(found) == len(ring.holdings) and not any(partial.values()):
             return True
-        for slot, chain in enumerate(ring.replica_sets):
-            votes = QuorumTracker(chain)
+        for slot, replica_sets in enumerate(ring.replica_sets):
+            votes = QuorumTracker(replica_sets)
             for owner in votes.owners:
                 if owner in found:
                     votes.add(owner, synced=slot not in partial[owner])
@@ -102,9 +102,9 @@ class ScanOperation(RingOperation, eq=False):
         return True
 
     def _page(self) -> KeyPage:
-        answers = self._found.values()
-        names = sorted({name for answer in answers for name in answer.names})
-        ends = [answer.names[-1] for answer in answers if not answer.is_last]
+        responses = self._found.values()
+        names = sorted({name for response in responses for name in response.names})
+        ends = [response.names[-1] for response in responses if not response.is_last]
         if ends:
             names = [name for name in names if name <= min(ends)]
         return KeyPage(names, not ends)

@@ -43,7 +43,7 @@ YIELD_BACKOFF = Backoff(0.005, 0.04, jitter=(1.0, 2.0))
 class GetOperation(RingOperation, eq=False):
     """A read. Its result is the entry, which may be a tombstone, or None."""
 
-    _chain: ReplicaSets = ()
+    _replica_sets: ReplicaSets = ()
     _found: dict[ReplicaOwner, bytes | None] = field(default_factory=dict)
     _partial: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that answered from a copy that is not whole."""
@@ -59,17 +59,17 @@ class GetOperation(RingOperation, eq=False):
         self._found.clear()
         self._partial.clear()
         self._repairing = None
-        chain = self._chain = self.context.ring.replica_sets[self.slot]
-        up = self._start_votes(chain)
+        replica_sets = self._replica_sets = self.context.ring.replica_sets[self.slot]
+        up = self._start_votes(replica_sets)
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
             return
-        first = [owner for owner in up if owner in self._full] or self._first(up, chain)
+        first = [owner for owner in up if owner in self._full] or self._first(up, replica_sets)
         self._rest = [owner for owner in up if owner not in first]
         self._wake_by(now + self.context.hedge_delay)
-        self._ask_all(first)
+        self._send_to_all(first)
 
-    def _first(self, up: Sequence[ReplicaOwner], chain: ReplicaSets) -> list[ReplicaOwner]:
+    def _first(self, up: Sequence[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
         """Return the owners to ask first: as few as can be enough, this node last."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
@@ -81,10 +81,10 @@ class GetOperation(RingOperation, eq=False):
         )
         if self.consistency_one:
             return order[:1]
-        if len(chain) == 1:
-            first = order[: quorum_size(len(chain[0]))]
+        if len(replica_sets) == 1:
+            first = order[: quorum_size(len(replica_sets[0]))]
         else:
-            first = _joint_quorum(order, chain)
+            first = _joint_quorum(order, replica_sets)
         if first[0] == me:
             del first[0]
             first.append(me)
@@ -94,44 +94,44 @@ class GetOperation(RingOperation, eq=False):
         repairing = self._repairing
         if repairing is None:
             return KeyReadRequest(owner.boot, self.revision, stamp, self.slot, self.name)
-        entry = self._to_send(repairing)
+        entry = self._to_wire(repairing)
         return KeyWriteRequest(owner.boot, self.revision, stamp, self.slot, self.name, entry, True)
 
-    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
-        super().unanswered(owner, sent, now)
+    def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+        super().on_no_response(owner, sent, now)
         if self._repairing is None and self._rest:
-            self._ask_rest(now)
+            self._send_to_rest(now)
 
-    def _answered(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
+    def _on_response(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         if self._repairing is not None:
-            self._repaired(self._repairing, owner, answer, now)
+            self._repaired(self._repairing, owner, response, now)
             return
-        self._found[owner] = None if answer.entry is None else self._received(answer.entry)
-        whole = not answer.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND)
-        self.votes.add(owner, synced=whole)
-        if whole:
+        self._found[owner] = None if response.entry is None else self._from_wire(response.entry)
+        in_sync = not response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND)
+        self.votes.add(owner, synced=in_sync)
+        if in_sync:
             self._partial.pop(owner, None)
         else:
             self._partial[owner] = None
-        if self.votes.done or (self.consistency_one and whole):
+        if self.votes.done or (self.consistency_one and in_sync):
             self._decide(now)
-        elif not self._asked:
-            self._ask_rest(now)
+        elif not self._outstanding:
+            self._send_to_rest(now)
 
-    def _ask_rest(self, now: float) -> None:
+    def _send_to_rest(self, now: float) -> None:
         """Ask the remaining owners; if there are none, repeat requests to copies not whole yet."""
         rest, self._rest = (
             (self._rest[:1], self._rest[1:]) if self.consistency_one else (self._rest, [])
         )
         if rest:
-            self._ask_all(rest)
-        elif self._asked or self._to_retry:
+            self._send_to_all(rest)
+        elif self._outstanding or self._to_retry:
             pass  # They may still answer.
         elif self.consistency_one and self._found:
             self._decide(now)
         elif self._partial:
             for owner in self._partial:
-                self._ask_again(owner, now)
+                self._schedule_retry(owner, now)
         else:
             self._give_up(now)
 
@@ -142,14 +142,14 @@ class GetOperation(RingOperation, eq=False):
         if not (self.consistency_one or self._is_possible()):
             self._give_up(now)
         elif self._repairing is None:
-            self._ask_rest(now)
+            self._send_to_rest(now)
 
     def _is_possible(self) -> bool:
         """Return whether a quorum is possible, provided that unfinished copies become whole."""
         if self._repairing is not None:
             return self.votes.possible
-        votes = QuorumTracker(self._chain)
-        known = {**self._found, **self._asked, **self._to_retry, **dict.fromkeys(self._rest)}
+        votes = QuorumTracker(self._replica_sets)
+        known = {**self._found, **self._outstanding, **self._to_retry, **dict.fromkeys(self._rest)}
         for owner in votes.owners:
             if owner not in known:
                 votes.failed(owner)
@@ -159,7 +159,7 @@ class GetOperation(RingOperation, eq=False):
         if self.votes is NO_VOTES:
             self.begin(now)
         elif self._repairing is None and self._rest:
-            self._ask_rest(now)
+            self._send_to_rest(now)
 
     def _on_deadline(self, now: float) -> None:
         if self.consistency_one and self._found:
@@ -173,13 +173,15 @@ class GetOperation(RingOperation, eq=False):
         Entries that exist only in copies that are not whole are ignored: they may have been deleted
         long ago.
         """
-        answers = self._found.items()
-        newest = newest_of(e for o, e in answers if self.consistency_one or o not in self._partial)
+        responses = self._found.items()
+        newest = newest_of(
+            e for o, e in responses if self.consistency_one or o not in self._partial
+        )
         if newest is None or self.consistency_one:
             self.context.finish(self, newest)
             return
         # An owner whose clock is ahead may have replaced an expired value by its tombstone already.
-        behind = [owner for owner, entry in answers if is_newer(newest, entry)]
+        behind = [owner for owner, entry in responses if is_newer(newest, entry)]
         if not behind:
             self.context.finish(self, newest)
             return
@@ -194,21 +196,21 @@ class GetOperation(RingOperation, eq=False):
         if self.votes.done:
             self.context.finish(self, newest)
         else:
-            self._ask_all([o for o in up if o not in found or o in behind])
+            self._send_to_all([o for o in up if o not in found or o in behind])
 
     def _repaired(
-        self, entry: bytes, owner: ReplicaOwner, answer: ReplicaResponse, now: float
+        self, entry: bytes, owner: ReplicaOwner, response: ReplicaResponse, now: float
     ) -> None:
-        if answer.code & ReplicaCode.REFUSED:
+        if response.code & ReplicaCode.REJECTED:
             self._yield(now)
-        elif answer.code & ReplicaCode.NEWER_VERSION and is_conditional(entry):
+        elif response.code & ReplicaCode.NEWER_VERSION and is_conditional(entry):
             # The newer write may have been decided without this entry, which then never took
             # effect.
             self._yield(now)
-        elif answer.code & ReplicaCode.TOO_OLD:
+        elif response.code & ReplicaCode.TOO_OLD:
             # Only a ballot can decide whether the value has been deleted since it was read.
             self.context.finish(self, UNDECIDED)
-        elif answer.code & ReplicaCode.FULL:
+        elif response.code & ReplicaCode.FULL:
             self._no_room_at(owner, now)
         else:
             self.votes.add(owner)
@@ -221,7 +223,7 @@ class GetOperation(RingOperation, eq=False):
         A write that only a minority had room for must not make the previous value unreadable.
         """
         is_new, self._full[owner] = owner not in self._full, None
-        votes = QuorumTracker(self._chain)
+        votes = QuorumTracker(self._replica_sets)
         for full in self._full:
             votes.add(full)
         if is_new and votes.done:
@@ -252,10 +254,12 @@ class GetOperation(RingOperation, eq=False):
         self._yields += 1
 
 
-def _joint_quorum(order: list[ReplicaOwner], chain: ReplicaSets) -> list[ReplicaOwner]:
+def _joint_quorum(order: list[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
     """Return a quorum of each row: first owners in both rows, then by `order`."""
-    ordered = sorted(order, key=lambda owner: -sum(owner in row for row in chain))
-    trial = QuorumTracker(chain)
+    ordered = sorted(
+        order, key=lambda owner: -sum(owner in replica_set for replica_set in replica_sets)
+    )
+    trial = QuorumTracker(replica_sets)
     first: list[ReplicaOwner] = []
     for owner in ordered:
         if trial.done:

@@ -35,7 +35,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     routes: SlotRouteCache
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
-    _wanted: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
+    _assignments: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
     """By owner: the places of the keys whose entries it is to send, and of those that it is to
     confirm."""
     _heads: dict[int, bytes] = field(default_factory=dict)
@@ -47,9 +47,9 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
 
     def _begin(self, now: float) -> None:
         self._results = [UNDECIDED] * len(self.names)
-        self._wanted, self._heads, self._entries = {}, {}, {}
+        self._assignments, self._heads, self._entries = {}, {}, {}
         store, synced, now_ms = self.replica.store, self.replica.synced, int(now * 1000.0)
-        for place, (slot, name) in enumerate(self.names):
+        for index, (slot, name) in enumerate(self.names):
             route = self.routes.of(slot)
             if route is None:
                 continue
@@ -60,50 +60,50 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
                     continue
                 if self.consistency_one or not needed:
                     entry = store.use(slot, name, now_ms)
-                    self._results[place] = None if entry is None else to_wire(entry, now_ms)
+                    self._results[index] = None if entry is None else to_wire(entry, now_ms)
                 elif needed == 1 and others:
-                    self._wanted[self._choose(others)][1].append(place)
+                    self._assignments[self._choose(others)][1].append(index)
                 continue
             if needed == 1:
-                self._heads[place] = ANY_VERSION
+                self._heads[index] = ANY_VERSION
             if needed <= min(len(others), 2):
                 first = self._choose(others)
-                self._wanted[first][0].append(place)
+                self._assignments[first][0].append(index)
                 if needed == 2:
-                    self._wanted[self._choose(others, first)][1].append(place)
+                    self._assignments[self._choose(others, first)][1].append(index)
         self._wake_by(now + self.context.hedge_delay)
-        self._ask_all(tuple(self._wanted))
+        self._send_to_all(tuple(self._assignments))
         self._end_if_complete()
 
     def _choose(
-        self, owners: tuple[ReplicaOwner, ...], but: ReplicaOwner | None = None
+        self, owners: tuple[ReplicaOwner, ...], exclude: ReplicaOwner | None = None
     ) -> ReplicaOwner:
-        """Return one of these owners, except `but`. Few owners get few requests."""
-        wanted = self._wanted
+        """Return one of these owners, except `exclude`. Few owners get few requests."""
+        assignments = self._assignments
         for owner in owners:
-            if owner in wanted and owner is not but:
+            if owner in assignments and owner is not exclude:
                 return owner
         # Rotate, so that no owner serves all reads.
         start = self.number % len(owners)
-        owner = owners[start] if owners[start] is not but else owners[start - 1]
-        wanted[owner] = [], []
+        owner = owners[start] if owners[start] is not exclude else owners[start - 1]
+        assignments[owner] = [], []
         return owner
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
-        sent, confirmed = self._wanted[owner]
-        names = tuple([self.names[place] for place in sent + confirmed])
+        sent, confirmed = self._assignments[owner]
+        names = tuple([self.names[index] for index in sent + confirmed])
         return MultiReadRequest(owner.boot, self.revision, stamp, names, len(sent))
 
-    def _answered(self, owner: ReplicaOwner, answer: MultiReadResponse, now: float) -> None:
-        sent, confirmed = self._wanted[owner]
+    def _on_response(self, owner: ReplicaOwner, response: MultiReadResponse, now: float) -> None:
+        sent, confirmed = self._assignments[owner]
         now_ms = int(now * 1000.0)
-        for place, entry in zip(sent, answer.entries, strict=False):
-            self._entries[place] = None if entry is None else from_wire(entry, now_ms)
-        if len(answer.heads) == len(sent) + len(confirmed):
-            self._compare(sent + confirmed, answer.heads, now_ms)
+        for index, entry in zip(sent, response.entries, strict=False):
+            self._entries[index] = None if entry is None else from_wire(entry, now_ms)
+        if len(response.heads) == len(sent) + len(confirmed):
+            self._compare(sent + confirmed, response.heads, now_ms)
         self._end_if_complete()
 
-    def _compare(self, places: list[int], received: tuple[bytes, ...], now_ms: int) -> None:
+    def _compare(self, indexes: list[int], received: tuple[bytes, ...], now_ms: int) -> None:
         """Set the results of the keys whose copies agree.
 
         Args:
@@ -112,24 +112,24 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         names, heads, entries, results = self.names, self._heads, self._entries, self._results
         positions, revision = self.context.ring.positions, self.revision
         store, synced = self.replica.store, self.replica.synced
-        for place, head in zip(places, received, strict=True):
-            slot, name = names[place]
+        for index, head in zip(indexes, received, strict=True):
+            slot, name = names[index]
             if not head or positions[slot] > revision:
                 continue
             if slot in synced:
                 entry = store.use(slot, name, now_ms)
-            elif place not in heads:
-                heads[place] = head
+            elif index not in heads:
+                heads[index] = head
                 continue
-            elif heads[place] in (ANY_VERSION, head) and place in entries:
-                entry = entries[place]
+            elif heads[index] in (ANY_VERSION, head) and index in entries:
+                entry = entries[index]
             else:  # The owners differ, or the entry did not fit in the page.
                 continue
             if head == head_of(entry):
-                results[place] = None if entry is None else to_wire(entry, now_ms)
+                results[index] = None if entry is None else to_wire(entry, now_ms)
 
-    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
-        self._asked.pop(owner, None)
+    def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+        self._outstanding.pop(owner, None)
         self._end_if_complete()
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
@@ -140,5 +140,5 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         self.context.finish(self, self._results)
 
     def _end_if_complete(self) -> None:
-        if not self._asked:
+        if not self._outstanding:
             self.context.finish(self, self._results)

@@ -75,7 +75,7 @@ class ReplicaCode:
     """The receiver's copy is not whole yet, so it has no vote."""
     NEWER_VERSION = 8
     """The receiver has a newer entry. The answer contains its head."""
-    REFUSED = 16
+    REJECTED = 16
     """A newer ballot was promised, the change stream is unknown, or a `CoordinateRequest` wasn't forwarded."""
     WRONG_BOOT = 32
     """The process that the request is for no longer runs."""
@@ -276,7 +276,7 @@ class ListSlotResponse(RingResponse, frozen=True, array_like=True, tag=3):
     """Whether the digests are equal, so that there is nothing to list."""
     names: tuple[tuple[_Name, _Version], ...] = ()
     last: bool = True
-    floor: Annotated[bytes, msgspec.Meta(max_length=VERSION_SIZE)] = b""
+    gc_watermark: Annotated[bytes, msgspec.Meta(max_length=VERSION_SIZE)] = b""
     """The highest version of any tombstone purged from the slot."""
 
 
@@ -358,7 +358,7 @@ AnyRingResponse = (
 class RingResponseBatch(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """The answer to Many: answers to the first requests, in order, as many as fit in a page."""
 
-    answers: Annotated[
+    responses: Annotated[
         tuple[ReplicaResponse, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
     ]
 
@@ -393,9 +393,9 @@ VERSION_CHECKS: dict[type, Callable[[Any], None]] = {
     MultiWriteRequest: lambda m: _check_versions(m.stamp, [entry for _, _, entry in m.entries]),
     RingRequestBatch: lambda m: _check_all(m.requests),
     ReplicaResponse: lambda m: _check_versions(m.stamp, (m.entry or b"", m.promised)),
-    ListSlotResponse: lambda m: _check_versions(m.stamp, (m.floor,)),
+    ListSlotResponse: lambda m: _check_versions(m.stamp, (m.gc_watermark,)),
     FetchKeysResponse: lambda m: _check_versions(m.stamp, [entry for _, entry in m.entries]),
-    RingResponseBatch: lambda m: _check_all(m.answers),
+    RingResponseBatch: lambda m: _check_all(m.responses),
 }
 """By kind: how to check the versions that the receiver may store. Other kinds have none."""
 

@@ -53,7 +53,9 @@ class RingOperationContext(Protocol):
     @property
     def ring(self) -> Ring: ...
 
-    def ask(self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest) -> None:
+    def send_request(
+        self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest
+    ) -> None:
         """Send a request. The answer goes to `operation.answered` or `operation.unanswered`."""
 
     def finish(self, operation: RingOperation, result: object) -> None:
@@ -99,7 +101,7 @@ class RingOperation(msgspec.Struct, eq=False):
     awaited_revision: int = 0
     """The ring revision to wait for before the next try; 0: none."""
     votes: QuorumTracker = NO_VOTES
-    _asked: dict[ReplicaOwner, None] = {}
+    _outstanding: dict[ReplicaOwner, None] = {}
     """Owners that have not answered yet."""
     _to_retry: dict[ReplicaOwner, None] = {}
     """Owners to ask again after the pause."""
@@ -125,26 +127,26 @@ class RingOperation(msgspec.Struct, eq=False):
         else:
             self._begin(now)
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse, now: float) -> None:
+    def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
         """Process an answer to the present phase."""
-        self._asked.pop(owner, None)
-        code = answer.code
+        self._outstanding.pop(owner, None)
+        code = response.code
         if code & ReplicaCode.WRONG_BOOT:
             self._owner_failed(owner, now)
         elif code & ReplicaCode.NEWER_SLOT:
-            self.awaited_revision = answer.revision
-            if self.context.ring.revision >= answer.revision:
+            self.awaited_revision = response.revision
+            if self.context.ring.revision >= response.revision:
                 self.begin(now)
         elif not self.awaited_revision:
-            self._answered(owner, answer, now)
+            self._on_response(owner, response, now)
 
-    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+    def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         """Handle a request without an answer. If it was `sent`, the owner may have executed it."""
-        self._asked.pop(owner, None)
+        self._outstanding.pop(owner, None)
         if sent:
             self._mark_sent()
         if self.context.is_up(owner):
-            self._ask_again(owner, now)
+            self._schedule_retry(owner, now)
         else:
             self._owner_failed(owner, now)
 
@@ -162,7 +164,7 @@ class RingOperation(msgspec.Struct, eq=False):
             if self.generation != generation:
                 return
             if self.context.is_up(owner):
-                self._ask(owner)
+                self._send_to(owner)
             else:
                 self._owner_failed(owner, now)
         if self.generation == generation:
@@ -176,7 +178,7 @@ class RingOperation(msgspec.Struct, eq=False):
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         raise NotImplementedError
 
-    def _answered(self, owner: ReplicaOwner, answer: Any, now: float) -> None:
+    def _on_response(self, owner: ReplicaOwner, response: Any, now: float) -> None:
         raise NotImplementedError
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
@@ -214,39 +216,39 @@ class RingOperation(msgspec.Struct, eq=False):
     def _begin_phase(self) -> None:
         """Begin a phase: answers to earlier requests no longer count."""
         self.generation += 1
-        self._asked.clear()
+        self._outstanding.clear()
         self._to_retry.clear()
 
-    def _ask_all(self, owners: Sequence[ReplicaOwner]) -> None:
+    def _send_to_all(self, owners: Sequence[ReplicaOwner]) -> None:
         """Ask owners in order. Stop if an immediate answer ends the phase."""
         generation = self.generation
         for owner in owners:
             if self.generation == generation:
-                self._ask(owner)
+                self._send_to(owner)
 
-    def _ask(self, owner: ReplicaOwner) -> None:
-        self._asked[owner] = None
-        self.context.ask(self, owner, self._request(owner, self.context.stamp()))
+    def _send_to(self, owner: ReplicaOwner) -> None:
+        self._outstanding[owner] = None
+        self.context.send_request(self, owner, self._request(owner, self.context.stamp()))
 
-    def _ask_again(self, owner: ReplicaOwner, now: float) -> None:
+    def _schedule_retry(self, owner: ReplicaOwner, now: float) -> None:
         self._to_retry[owner] = None
         self._wake_by(now + RETRY_BACKOFF.delay(self._retries))
         self._retries += 1
 
-    def _received(self, entry: bytes) -> bytes:
+    def _from_wire(self, entry: bytes) -> bytes:
         """Return a received entry with its expiry on this node's clock."""
         return from_wire(entry, int(self.context.now * 1000.0))
 
-    def _to_send(self, entry: bytes) -> bytes:
+    def _to_wire(self, entry: bytes) -> bytes:
         """Return an entry for the wire, as of now."""
         return to_wire(entry, int(self.context.now * 1000.0))
 
     def _wake_by(self, time: float) -> None:
         self.wake_at = min(self.wake_at, time)
 
-    def _start_votes(self, chain: ReplicaSets) -> tuple[ReplicaOwner, ...]:
+    def _start_votes(self, replica_sets: ReplicaSets) -> tuple[ReplicaOwner, ...]:
         """Begin to count votes; return the owners that are up, this node last."""
-        votes = self.votes = QuorumTracker(chain)
+        votes = self.votes = QuorumTracker(replica_sets)
         context, up = self.context, []
         for owner in votes.owners:
             if context.is_up(owner):
@@ -268,9 +270,13 @@ class RingOperation(msgspec.Struct, eq=False):
                 reason="replicas",
             )
         owners = ring.all_owners[self.slot]
-        gone = [owner for owner in owners if owner in ring.gone]
-        dead = [o for o in owners if not context.is_up(o) and o not in gone]
-        silent = [o for o in {**self._asked, **self._to_retry} if o not in dead and o not in gone]
+        decommissioned = [owner for owner in owners if owner in ring.decommissioned]
+        dead = [o for o in owners if not context.is_up(o) and o not in decommissioned]
+        silent = [
+            o
+            for o in {**self._outstanding, **self._to_retry}
+            if o not in dead and o not in decommissioned
+        ]
         if dead:
             advice = (
                 "restart the dead nodes, or declare them gone (`microos ring force-remove NODE`)"
@@ -279,7 +285,7 @@ class RingOperation(msgspec.Struct, eq=False):
             advice = "check these nodes and the network between them"
         else:
             advice = "try again soon, because copies of the key are being replaced"
-        kinds = {"dead": dead, "without an answer": silent, "gone": gone}
+        kinds = {"dead": dead, "without an answer": silent, "gone": decommissioned}
         missing = "; ".join(
             f"{kind}: {', '.join(context.name_of(owner.node_id) for owner in found)}"
             for kind, found in kinds.items()

@@ -65,7 +65,7 @@ class PlacementCache:
     """
 
     def __init__(self) -> None:
-        self._kept: dict[tuple[NodeId, int], tuple[int, ...]] = {}
+        self._scores: dict[tuple[NodeId, int], tuple[int, ...]] = {}
         self.last: tuple[object, PlacementTable] = None, ()
         """The arguments of the last table, and the table."""
 
@@ -75,12 +75,12 @@ class PlacementCache:
         Cost:
             0.1 ms × weight for each new member.
         """
-        kept = {}
+        cache = {}
         for member in members:
             key = (member.node_id, member.weight)
-            kept[key] = self._kept.get(key) or scores(*key)
-        self._kept = kept
-        return list(kept.values())
+            cache[key] = self._scores.get(key) or scores(*key)
+        self._scores = cache
+        return list(cache.values())
 
 
 def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
@@ -94,7 +94,7 @@ def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
 
 
 def placement_table(
-    members: Iterable[RingMember], replicas: int, kept: PlacementCache | None = None
+    members: Iterable[RingMember], replicas: int, cache: PlacementCache | None = None
 ) -> PlacementTable:
     """Return the owners of each slot, best first.
 
@@ -113,19 +113,22 @@ def placement_table(
     replicas = min(replicas, len(ordered))
     if not replicas:
         return ((),) * SLOTS
-    kept = kept or PlacementCache()
+    cache = cache or PlacementCache()
     arguments = replicas, [(m.node_id, m.weight, m.zone, m.region) for m in ordered]
-    if kept.last[0] == arguments:
-        return kept.last[1]
-    score = kept.of(ordered)
+    if cache.last[0] == arguments:
+        return cache.last[1]
+    score = cache.of(ordered)
     paths = [_path(member) for member in ordered]
-    quota, most = replica_quotas(ordered, replicas)
+    quota, per_slot_max = replica_quotas(ordered, replicas)
     replicas_cap = [ceil(quota[path] * _CAP) for path in paths]
     primaries_cap = [ceil(quota[path] / replicas * _CAP) for path in paths]
     region, zone = [path[0] for path in paths], [path[1] for path in paths]
-    per_region, per_zone = [most[path[:1]] for path in paths], [most[path[:2]] for path in paths]
-    copies = [0] * len(ordered)
-    rows: list[list[int]] = [[] for _ in range(SLOTS)]
+    per_region, per_zone = (
+        [per_slot_max[path[:1]] for path in paths],
+        [per_slot_max[path[:2]] for path in paths],
+    )
+    assigned = [0] * len(ordered)
+    replica_sets: list[list[int]] = [[] for _ in range(SLOTS)]
 
     # The sort is stable, so equal scores are ordered by node id.
     of_slot = zip(*score, strict=True)
@@ -137,12 +140,12 @@ def placement_table(
         cap = [min(caps) for caps in zip(replicas_cap, primaries_cap, strict=True)]
         cap = replicas_cap if rank else cap
         for slot in _ORDER:
-            row = rows[slot]
-            in_region, in_zone = [region[i] for i in row], [zone[i] for i in row]
+            replica_set = replica_sets[slot]
+            in_region, in_zone = [region[i] for i in replica_set], [zone[i] for i in replica_set]
             for chosen in candidates[slot]:
                 if (
-                    copies[chosen] < cap[chosen]
-                    and chosen not in row
+                    assigned[chosen] < cap[chosen]
+                    and chosen not in replica_set
                     and in_zone.count(zone[chosen]) < per_zone[chosen]
                     and in_region.count(region[chosen]) < per_region[chosen]
                 ):
@@ -156,12 +159,12 @@ def placement_table(
                         i,
                     )
                     for order, i in enumerate(candidates[slot])
-                    if i not in row
+                    if i not in replica_set
                 )
-            row.append(chosen)
-            copies[chosen] += 1
-    kept.last = arguments, tuple(map(tuple, rows))
-    return kept.last[1]
+            replica_set.append(chosen)
+            assigned[chosen] += 1
+    cache.last = arguments, tuple(map(tuple, replica_sets))
+    return cache.last[1]
 
 
 def replica_quotas(
@@ -178,7 +181,7 @@ def replica_quotas(
         slot it may have.
     """
     quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
-    most: dict[TopologyPath, int] = {(): replicas}
+    per_slot_max: dict[TopologyPath, int] = {(): replicas}
     for size in (1, 2, 3):
         groups: dict[TopologyPath, dict[TopologyPath, int]] = {}
         for member in members:
@@ -186,10 +189,10 @@ def replica_quotas(
             weights = groups.setdefault(path[:-1], {})
             weights[path] = weights.get(path, 0) + member.weight
         for group, weights in groups.items():
-            each = 1 if size == 3 else -(-most[group] // len(weights))
+            each = 1 if size == 3 else -(-per_slot_max[group] // len(weights))
             quota |= split_by_weight(weights, quota[group], Fraction(SLOTS * each))
-            most |= dict.fromkeys(weights, each)
-    return quota, most
+            per_slot_max |= dict.fromkeys(weights, each)
+    return quota, per_slot_max
 
 
 def _path(member: RingMember) -> TopologyPath:

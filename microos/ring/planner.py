@@ -303,7 +303,7 @@ class RingPlanner:
         found: dict[NodeId, float] = {}
         for member in self._state.members:
             view = self._views.get(member.node_id)
-            if member.owner in self._state.gone:
+            if member.owner in self._state.decommissioned:
                 continue
             if view is None:
                 found[member.node_id] = self._missing[member.node_id]
@@ -344,7 +344,7 @@ class RingPlanner:
         for member in self._state.members:
             view = self._views.get(member.node_id)
             left = view is not None and view.state == "left" and not self._is_outdated(view)
-            if left or member.owner in self._state.gone:
+            if left or member.owner in self._state.decommissioned:
                 members.pop(member.node_id, None)
         on_probation: list[RingMember] = []
         for view in self._views.values():
@@ -362,7 +362,7 @@ class RingPlanner:
             if (
                 view.participate
                 and is_valid_member(member)
-                and member.owner not in self._state.gone
+                and member.owner not in self._state.decommissioned
                 and len(members) < limits.RING_MEMBERS_MAX
             ):
                 if is_new and self._is_on_probation(view, now):
@@ -382,7 +382,7 @@ class RingPlanner:
         boots = {member.node_id: member.boot for member in members}
         for owner in self._owners:
             view = self._views.get(owner.node_id)
-            if view is None or self._is_outdated(view) or owner in self._state.gone:
+            if view is None or self._is_outdated(view) or owner in self._state.decommissioned:
                 continue
             restarted = view.boot not in (0, owner.boot) and owner.node_id not in boots
             if view.state == "left" or restarted:
@@ -405,35 +405,37 @@ class RingPlanner:
             self._wake_by(self._settle_at)
             return None
         self._settle_at = now + SETTLE_INTERVAL
-        living = {owner: self._is_living(owner) for owner in self._owners}
+        live = {owner: self._is_live(owner) for owner in self._owners}
         synced = {
             owner: (report.revision, int.from_bytes(report.synced, "little"))
             for owner, report in self._reports.items()
         }
         slots, lossy = [], []
         for slot in joint:
-            row, position = state.next[slot], state.positions[slot]
+            replica_set, position = state.next[slot], state.positions[slot]
             have, is_awaited = 0, False
-            for owner in row:
+            for owner in replica_set:
                 revision, bits = synced.get(owner, (Revision(-1), 0))
-                if living[owner] and revision >= position and bits >> slot & 1:
+                if live[owner] and revision >= position and bits >> slot & 1:
                     have += 1
-                elif living[owner] and not self._views[owner.node_id].is_full:
+                elif live[owner] and not self._views[owner.node_id].is_full:
                     is_awaited = True
-            if is_awaited or have < quorum_size(len(row)):
+            if is_awaited or have < quorum_size(len(replica_set)):
                 continue
             slots.append(slot)
             former = state.current[slot]
-            if sum(owner not in state.gone for owner in former) < sources_needed(len(former)):
+            if sum(owner not in state.decommissioned for owner in former) < sources_needed(
+                len(former)
+            ):
                 lossy.append(slot)
         if not slots:
             return None
         return SettleSlots(slot_set(slots), state.revision, slot_set(lossy) if lossy else b"")
 
-    def _is_living(self, owner: ReplicaOwner) -> bool:
+    def _is_live(self, owner: ReplicaOwner) -> bool:
         """Return whether this owner may still answer, so that the slot must wait for it."""
         view = self._views.get(owner.node_id)
-        if owner in self._state.gone or view is None:
+        if owner in self._state.decommissioned or view is None:
             return False
         if view.boot != owner.boot and not self._is_outdated(view):
             return False

@@ -44,7 +44,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.entry = self._received(self.entry)
+        self.entry = self._from_wire(self.entry)
 
     @property
     def _has_version(self) -> bool:
@@ -56,39 +56,41 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _is_in_flight(self) -> bool:
         """Return whether another node has been sent the write and has not answered."""
-        return self._has_version and any(owner != self.context.me for owner in self._asked)
+        return self._has_version and any(owner != self.context.me for owner in self._outstanding)
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse, now: float) -> None:
+    def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
         # An owner stores the entry even if the slot has changed, but its answer does not count.
-        refused = answer.code & (ReplicaCode.FULL | ReplicaCode.WRONG_BOOT | ReplicaCode.TOO_OLD)
-        self.was_sent |= self._has_version and not refused
-        super().answered(owner, answer, now)
+        rejection = response.code & (
+            ReplicaCode.FULL | ReplicaCode.WRONG_BOOT | ReplicaCode.TOO_OLD
+        )
+        self.was_sent |= self._has_version and not rejection
+        super().on_response(owner, response, now)
 
     def _begin(self, now: float) -> None:
         self.acks = 0
-        chain = self.context.ring.replica_sets[self.slot]
+        replica_sets = self.context.ring.replica_sets[self.slot]
         # The clocks of a quorum of current owners are enough, even in a joint slot: every
         # acknowledged write is at such a quorum.
-        up = self._start_votes(chain if self._has_version else chain[:1])
+        up = self._start_votes(replica_sets if self._has_version else replica_sets[:1])
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
             return
-        self._ask_all(up)
+        self._send_to_all(up)
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         boot, revision = owner.boot, self.revision
         if not self._has_version:
             return KeyReadRequest(boot, revision, stamp, self.slot, self.name, head_only=True)
         return KeyWriteRequest(
-            boot, revision, stamp, self.slot, self.name, self._to_send(self.entry)
+            boot, revision, stamp, self.slot, self.name, self._to_wire(self.entry)
         )
 
-    def _answered(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
+    def _on_response(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         if not self._has_version:
-            self._clock_received(owner, answer, now)
-        elif answer.code & (ReplicaCode.FULL | ReplicaCode.TOO_OLD):
-            self._full |= bool(answer.code & ReplicaCode.FULL)
-            self._is_late |= bool(answer.code & ReplicaCode.TOO_OLD)
+            self._clock_received(owner, response, now)
+        elif response.code & (ReplicaCode.FULL | ReplicaCode.TOO_OLD):
+            self._full |= bool(response.code & ReplicaCode.FULL)
+            self._is_late |= bool(response.code & ReplicaCode.TOO_OLD)
             self._owner_failed(owner, now)
         else:
             self.acks += 1
@@ -98,10 +100,10 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             elif not self._is_possible():
                 self._fail(now)
 
-    def _clock_received(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
+    def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         """Count the clock of one owner. Choose the version when a quorum of clocks is known."""
-        if answer.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND) and not self.consistency_one:
-            self._ask_again(owner, now)  # Its copy may lack acknowledged writes.
+        if response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND) and not self.consistency_one:
+            self._schedule_retry(owner, now)  # Its copy may lack acknowledged writes.
             return
         self.votes.add(owner)
         if self.consistency_one or self.votes.done:
@@ -114,7 +116,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         self.was_sent |= self._has_version
 
     def _is_possible(self) -> bool:
-        is_open = bool(self._asked or self._to_retry)
+        is_open = bool(self._outstanding or self._to_retry)
         # If all owners are full, nothing was written. So their answers are worth waiting for.
         return is_open if self.consistency_one else self.votes.possible or (self._full and is_open)
 

@@ -33,22 +33,24 @@ class QuorumTracker:
 
     __slots__ = ("_masks", "_needed", "_no", "_yes", "owners")
 
-    def __init__(self, chain: ReplicaSets) -> None:
+    def __init__(self, replica_sets: ReplicaSets) -> None:
         """Begin without votes.
 
         Args:
             chain: The rows of the slot. If there are none, no quorum is possible.
         """
         # Hot path: each vote is a bit, in the order of `owners`. Each row has a mask of its owners.
-        owners = self.owners = distinct_owners(chain)
+        owners = self.owners = distinct_owners(replica_sets)
         """The owners whose votes count, current owners first."""
-        if len(chain) == 1:
+        if len(replica_sets) == 1:
             self._masks = [(1 << len(owners)) - 1]
         else:
-            self._masks = [sum(1 << owners.index(owner) for owner in row) for row in chain]
-        self._needed = [quorum_size(len(row)) for row in chain]
-        self._yes = [0] * len(chain)
-        self._no = [0] * len(chain)
+            self._masks = [
+                sum(1 << owners.index(owner) for owner in index) for index in replica_sets
+            ]
+        self._needed = [quorum_size(len(index)) for index in replica_sets]
+        self._yes = [0] * len(replica_sets)
+        self._no = [0] * len(replica_sets)
 
     def add(self, owner: ReplicaOwner, *, synced: bool = True) -> None:
         """Count the answer of one owner, once. Ignore nodes that are not owners.
@@ -61,18 +63,18 @@ class QuorumTracker:
         """
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)
-            for row in range(len(self._masks)):
-                if synced or row:
-                    self._yes[row] |= bit
+            for index in range(len(self._masks)):
+                if synced or index:
+                    self._yes[index] |= bit
                 else:
-                    self._no[row] |= bit
+                    self._no[index] |= bit
 
     def failed(self, owner: ReplicaOwner) -> None:
         """Record that an owner will not answer."""
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)
-            for row in range(len(self._masks)):
-                self._no[row] |= bit
+            for index in range(len(self._masks)):
+                self._no[index] |= bit
 
     @property
     def done(self) -> bool:
@@ -92,7 +94,8 @@ class QuorumTracker:
         if len(masks) == 1:
             return (masks[0] & (yes[0] | ~no[0])).bit_count() >= need[0]
         return bool(masks) and all(
-            (masks[row] & (yes[row] | ~no[row])).bit_count() >= need[row] for row in (0, 1)
+            (masks[index] & (yes[index] | ~no[index])).bit_count() >= need[index]
+            for index in (0, 1)
         )
 
     def check(self) -> None:

@@ -61,14 +61,14 @@ class CoordinatorLinks:
     """What this node has observed about its direct links to coordinators."""
 
     def __init__(self) -> None:
-        self.heard_at: dict[NodeId, float] = {}
+        self.responded_at: dict[NodeId, float] = {}
         """When each coordinator last responded directly."""
         self.forwarder: dict[NodeId, ReplicaOwner] = {}
         """For each coordinator whose link seems broken, the owner that last reached it."""
 
     def retain(self, nodes: Container[NodeId]) -> None:
         """Forget all other nodes."""
-        self.heard_at = {node_id: at for node_id, at in self.heard_at.items() if node_id in nodes}
+        self.responded_at = {node_id: at for node_id, at in self.responded_at.items() if node_id in nodes}
         self.forwarder = {
             node_id: via for node_id, via in self.forwarder.items() if node_id in nodes
         }
@@ -93,7 +93,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.entry is not None:
-            self.entry = self._received(self.entry)
+            self.entry = self._from_wire(self.entry)
 
     def _begin(self, now: float) -> None:
         """Ask the first owner that is up, or the one that may already have the write."""
@@ -105,19 +105,19 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         elif coordinator is None:
             self._give_up(now)
         elif coordinator == context.me:
-            entry = None if self.entry is None else self._to_send(self.entry)
+            entry = None if self.entry is None else self._to_wire(self.entry)
             context.coordinate(self, entry, self.condition, is_update=self.is_update)
         else:
             self._coordinator = coordinator
             self._tried.clear()
             # The direct route is always tried, so that its recovery is noticed.
-            self._ask(coordinator)
+            self._send_to(coordinator)
             if coordinator.node_id in self.links.forwarder:
                 self._forward(coordinator)
-            self._wake_by(now + self._patience)
+            self._wake_by(now + self._forward_delay)
 
     @property
-    def _patience(self) -> float:
+    def _forward_delay(self) -> float:
         return max(FORWARD_AFTER, 2 * self.context.hedge_delay)
 
     def _forward(self, coordinator: ReplicaOwner) -> None:
@@ -129,7 +129,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         for owner in (known, *context.ring.current(self.slot), *context.ring.holdings):
             if owner not in (coordinator, context.me, *self._tried) and context.is_up(owner):
                 self._tried[owner] = None
-                self._ask(owner)
+                self._send_to(owner)
                 return
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
@@ -141,7 +141,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             stamp,
             self.slot,
             self.name,
-            None if self.entry is None else self._to_send(self.entry),
+            None if self.entry is None else self._to_wire(self.entry),
             self.condition.to_bytes(len(NO_VERSION), "big"),
             _budget_ms(self),
             self.is_update,
@@ -151,33 +151,33 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             return request
         return ForwardToCoordinator(owner.boot, self.revision, stamp, coordinator.node_id, request)
 
-    def _answered(self, owner: ReplicaOwner, answer: CoordinateResponse, now: float) -> None:
+    def _on_response(self, owner: ReplicaOwner, response: CoordinateResponse, now: float) -> None:
         assert self._coordinator is not None
-        if answer.code & ReplicaCode.REFUSED:
+        if response.code & ReplicaCode.REJECTED:
             self._owner_failed(owner, now)
             return
         if owner == self._coordinator:
-            self.links.heard_at[owner.node_id] = now
+            self.links.responded_at[owner.node_id] = now
             self.links.forwarder.pop(owner.node_id, None)
         else:
             self.links.forwarder[self._coordinator.node_id] = owner
-        version = version_to_int(answer.version)
-        if answer.error:
-            error = error_from_name(answer.error, answer.message, answer.reason)
+        version = version_to_int(response.version)
+        if response.error:
+            error = error_from_name(response.error, response.message, response.reason)
             if version:
                 error.facts["version"] = version
             self.context.finish(self, error)
         elif self.entry is None:
-            found = None if answer.entry is None else self._received(answer.entry)
+            found = None if response.entry is None else self._from_wire(response.entry)
             self.context.finish(self, found)
         else:
             self.context.finish(self, version)
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         assert self._coordinator is not None
-        if not self._asked.keys() - {self._coordinator}:
+        if not self._outstanding.keys() - {self._coordinator}:
             self._forward(self._coordinator)
-        if self._asked:
+        if self._outstanding:
             return
         if self._sent and not self.context.is_up(self._coordinator):
             self._fail(now)
@@ -187,22 +187,22 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
     def _mark_sent(self) -> None:
         self._sent = self.entry is not None
 
-    def _ask_again(self, owner: ReplicaOwner, now: float) -> None:
+    def _schedule_retry(self, owner: ReplicaOwner, now: float) -> None:
         self._owner_failed(owner, now)
 
     def _on_wake(self, now: float) -> None:
         coordinator = self._coordinator
-        if coordinator is None or not self._asked:
+        if coordinator is None or not self._outstanding:
             self._begin(now)
             return
         # A coordinator that responds to other requests is merely busy with this key.
-        if now >= self.links.heard_at.get(coordinator.node_id, -inf) + self._patience:
+        if now >= self.links.responded_at.get(coordinator.node_id, -inf) + self._forward_delay:
             self._forward(coordinator)
-        self._wake_by(now + self._patience)
+        self._wake_by(now + self._forward_delay)
 
     def _fail(self, now: float) -> None:
         coordinator = self._coordinator
-        if self._sent or (self._asked and self.entry is not None):
+        if self._sent or (self._outstanding and self.entry is not None):
             self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
@@ -220,23 +220,23 @@ class ForwardOperation(RingOperation, eq=False, kw_only=True):
 
     def _begin(self, now: float) -> None:
         if self.coordinator != self.context.me and self.context.is_up(self.coordinator):
-            self._ask(self.coordinator)
+            self._send_to(self.coordinator)
         else:
-            self.unanswered(self.coordinator, False, now)
+            self.on_no_response(self.coordinator, False, now)
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         return replace(self.request, stamp=stamp, budget_ms=_budget_ms(self))
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse, now: float) -> None:
-        self.context.finish(self, answer)
+    def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
+        self.context.finish(self, response)
 
-    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+    def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         self.context.finish(
-            self, CoordinateResponse(ReplicaCode.LATE if sent else ReplicaCode.REFUSED, 0, 0)
+            self, CoordinateResponse(ReplicaCode.LATE if sent else ReplicaCode.REJECTED, 0, 0)
         )
 
     def _fail(self, now: float) -> None:
-        self.unanswered(self.coordinator, bool(self._asked), now)
+        self.on_no_response(self.coordinator, bool(self._outstanding), now)
 
 
 class CoordinatorDeduplicator:

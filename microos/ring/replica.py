@@ -131,19 +131,19 @@ class Replica:
             return slot in self.synced
         return current == old[-1] and slot in self.ready
 
-    def is_whole(self, slot: int) -> bool:
+    def is_in_sync(self, slot: int) -> bool:
         """Return whether this copy needs no more entries from other owners."""
-        chain = self.ring.replica_sets[slot]
-        if len(chain) == 2 and self.me in chain[1]:
+        replica_sets = self.ring.replica_sets[slot]
+        if len(replica_sets) == 2 and self.me in replica_sets[1]:
             return slot in self.ready
         return slot in self.synced
 
     def mark_in_sync(self, slot: int) -> None:
         """Mark this copy as whole at the slot's present position."""
-        chain = self.ring.replica_sets[slot]
-        if len(chain) == 2 and self.me in chain[1]:
+        replica_sets = self.ring.replica_sets[slot]
+        if len(replica_sets) == 2 and self.me in replica_sets[1]:
             self.ready[slot] = None
-        if self.me in chain[0]:
+        if self.me in replica_sets[0]:
             self.synced[slot] = None
 
     # Requests.
@@ -156,7 +156,7 @@ class Replica:
         """
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
-            return self._answer(ReplicaCode.WRONG_BOOT, now)
+            return self._respond(ReplicaCode.WRONG_BOOT, now)
         match request:
             case KeyReadRequest():
                 return self._read(request, now)
@@ -184,7 +184,7 @@ class Replica:
                 code = self.code_to_purge(request.slot, request.revision)
                 if code == ReplicaCode.OK:
                     self.store.purge(request.slot, request.names)
-                return self._answer(code, now)
+                return self._respond(code, now)
             case (
                 CoordinateRequest()
                 | ForwardToCoordinator()
@@ -193,7 +193,7 @@ class Replica:
             ):
                 raise AssertionError("the core answers this request itself")
 
-    def _answer(
+    def _respond(
         self, code: int, now: float, entry: bytes | None = None, promised: bytes = b""
     ) -> ReplicaResponse:
         return ReplicaResponse(code, self.ring.revision, self.stamps.peek(now), entry, promised)
@@ -222,7 +222,7 @@ class Replica:
         entry = self.store.use(slot, request.name, now_ms)
         if entry is not None:
             entry = entry[:HEADER_SIZE] if request.head_only else to_wire(entry, now_ms)
-        return self._answer(code, now, entry)
+        return self._respond(code, now, entry)
 
     def _read_many(self, request: MultiReadRequest, now: float) -> MultiReadResponse:
         ring, revision, stamp = self.ring, request.revision, self.stamps.peek(now)
@@ -232,16 +232,16 @@ class Replica:
             )
         store, synced, positions = self.store, self.synced, ring.positions
         now_ms = int(now * 1000.0)
-        kept = [store.use(slot, name, now_ms) for slot, name in request.names]
+        stored = [store.use(slot, name, now_ms) for slot, name in request.names]
         heads = tuple(
             [
                 head_of(entry) if positions[slot] <= revision and slot in synced else b""
-                for entry, (slot, _) in zip(kept, request.names, strict=True)
+                for entry, (slot, _) in zip(stored, request.names, strict=True)
             ]
         )
         size = 0
         entries: list[bytes | None] = []
-        for entry in kept[: request.entries]:
+        for entry in stored[: request.entries]:
             size += len(entry or b"")
             if entries and size > limits.KV_PAGE_BYTES:
                 break
@@ -262,9 +262,9 @@ class Replica:
         ring, revision, positions = self.ring, request.revision, self.ring.positions
         codes = bytearray()
         for slot, name, entry in request.entries:
-            refused = self.write_entry(slot, name, entry, now, honors_promise=False)
+            rejection = self.write_entry(slot, name, entry, now, honors_promise=False)
             code = ReplicaCode.NEWER_SLOT if positions[slot] > revision else ReplicaCode.OK
-            codes.append(code if refused is None else code | refused[0])
+            codes.append(code if rejection is None else code | rejection[0])
         code = ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
         if len(self.synced) < self._current_count:
             code |= ReplicaCode.UNSYNCED
@@ -275,8 +275,8 @@ class Replica:
         code = self._code(slot, request.revision)
         newer = self.write_entry(slot, name, request.entry, now, honors_promise=request.repair)
         if newer is None:
-            return self._answer(code, now)
-        return self._answer(code | newer[0], now, *newer[1:])
+            return self._respond(code, now)
+        return self._respond(code | newer[0], now, *newer[1:])
 
     def write_entry(
         self,
@@ -302,19 +302,19 @@ class Replica:
             promised ballot.
         """
         now_ms = int(now * 1000.0)
-        kept = self.store.get(slot, name, now_ms)
+        stored = self.store.get(slot, name, now_ms)
         entry = from_wire(entry, now_ms)
-        if not is_newer(entry, kept):
-            if version_of(kept) == version_of(entry):
+        if not is_newer(entry, stored):
+            if version_of(stored) == version_of(entry):
                 return None
-            assert kept is not None
-            return ReplicaCode.NEWER_VERSION, kept[:HEADER_SIZE], b""
-        if kept is None and not is_pulled and self.is_too_old(slot, entry):
+            assert stored is not None
+            return ReplicaCode.NEWER_VERSION, stored[:HEADER_SIZE], b""
+        if stored is None and not is_pulled and self.is_too_old(slot, entry):
             return ReplicaCode.TOO_OLD, None, b""
         if honors_promise and is_conditional(entry):
             promised = self._promised(slot, name)
             if promised > version_of(entry):
-                return ReplicaCode.REFUSED, None, promised
+                return ReplicaCode.REJECTED, None, promised
         has_room = self.store.make_room(slot, name, entry)
         if not (has_room or (is_fill and self.store.has_room_to_fill(name, entry))):
             return ReplicaCode.FULL, None, b""
@@ -323,7 +323,7 @@ class Replica:
 
     def is_too_old(self, slot: int, entry: bytes) -> bool:
         """Return whether an entry may have been deleted, if its key has no entry here."""
-        return version_of(entry) <= self.store.floor(slot) and not is_tombstone(entry)
+        return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)
 
     # Conditional writes.
 
@@ -331,38 +331,38 @@ class Replica:
         slot, name, ballot = request.slot, request.name, request.ballot
         code = self._code(slot, request.revision)
         if code:
-            return self._answer(code, now)
+            return self._respond(code, now)
         now_ms = int(now * 1000.0)
         entry = self.store.get(slot, name, now_ms)
-        known = self.store.floor(slot) if entry is None else version_of(entry)
+        known = self.store.gc_watermark(slot) if entry is None else version_of(entry)
         highest = max(self._promised(slot, name), known)
         if ballot <= highest:
-            return self._answer(ReplicaCode.REFUSED, now, promised=highest)
+            return self._respond(ReplicaCode.REJECTED, now, promised=highest)
         self._promise(slot, name, ballot)
         code = ReplicaCode.OK if slot in self.synced else ReplicaCode.UNSYNCED
-        return self._answer(code, now, None if entry is None else to_wire(entry, now_ms))
+        return self._respond(code, now, None if entry is None else to_wire(entry, now_ms))
 
     def _accept(self, request: PaxosAccept, now: float) -> ReplicaResponse:
         slot, name = request.slot, request.name
         code = self._code(slot, request.revision)
         if code:
-            return self._answer(code, now)
+            return self._respond(code, now)
         ballot = version_of(request.entry)
         promised = self._promised(slot, name)
         if promised > ballot:
-            return self._answer(ReplicaCode.REFUSED, now, promised=promised)
-        kept = self.store.get(slot, name, int(now * 1000.0))
-        if kept is not None and is_conditional(kept) and version_of(kept) > ballot:
-            return self._answer(ReplicaCode.REFUSED, now, promised=version_of(kept))
-        refused = self.write_entry(slot, name, request.entry, now, honors_promise=False)
-        if refused is not None and refused[0] == ReplicaCode.FULL:
-            return self._answer(ReplicaCode.FULL, now)
-        if refused is not None and refused[0] == ReplicaCode.TOO_OLD:
-            return self._answer(ReplicaCode.REFUSED, now, promised=self.store.floor(slot))
+            return self._respond(ReplicaCode.REJECTED, now, promised=promised)
+        stored = self.store.get(slot, name, int(now * 1000.0))
+        if stored is not None and is_conditional(stored) and version_of(stored) > ballot:
+            return self._respond(ReplicaCode.REJECTED, now, promised=version_of(stored))
+        rejection = self.write_entry(slot, name, request.entry, now, honors_promise=False)
+        if rejection is not None and rejection[0] == ReplicaCode.FULL:
+            return self._respond(ReplicaCode.FULL, now)
+        if rejection is not None and rejection[0] == ReplicaCode.TOO_OLD:
+            return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
         # A newer plain write counts as later and hides this one, so this one is accepted as well.
         if promised == ballot:
             self._promises.pop((slot, name), None)
-        return self._answer(ReplicaCode.OK, now)
+        return self._respond(ReplicaCode.OK, now)
 
     def _promised(self, slot: int, name: bytes) -> bytes:
         return self._promises.get((slot, name), self._promise_watermark)
@@ -399,14 +399,14 @@ class Replica:
             return ListSlotResponse(code, revision, stamp)
         if slot not in self.synced:
             code = ReplicaCode.UNSYNCED
-        floor = store.floor(slot)
+        gc_watermark = store.gc_watermark(slot)
         if store.digest(slot) == request.digest:
-            return ListSlotResponse(code, revision, stamp, equal=True, floor=floor)
+            return ListSlotResponse(code, revision, stamp, equal=True, gc_watermark=gc_watermark)
         names = store.names(slot, request.after, limits.KV_PAGE_NAMES)
         now_ms = int(now * 1000.0)
         listed = tuple((name, version_of(store.get(slot, name, now_ms))) for name in names)
         last = len(names) < limits.KV_PAGE_NAMES
-        return ListSlotResponse(code, revision, stamp, False, listed, last, floor)
+        return ListSlotResponse(code, revision, stamp, False, listed, last, gc_watermark)
 
     def _fetch(self, request: FetchKeysRequest, now: float) -> FetchKeysResponse:
         now_ms = int(now * 1000.0)
@@ -426,10 +426,10 @@ class Replica:
         """Store tombstones that every owner must have before they are purged."""
         code = self.code_to_purge(request.slot, request.revision)
         for name, entry in request.entries:
-            refused = self.write_entry(request.slot, name, entry, now, honors_promise=True)
-            if refused is not None and refused[0] != ReplicaCode.NEWER_VERSION:
-                code |= refused[0]
-        return self._answer(code, now)
+            rejection = self.write_entry(request.slot, name, entry, now, honors_promise=True)
+            if rejection is not None and rejection[0] != ReplicaCode.NEWER_VERSION:
+                code |= rejection[0]
+        return self._respond(code, now)
 
     def check(self) -> None:
         """Assert the invariants. Cost: O(entries)."""

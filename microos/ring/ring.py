@@ -117,7 +117,7 @@ class Ring(msgspec.Struct, frozen=True):
     """The owners in both rows of each slot, each once, current owners first."""
     positions: tuple[Revision, ...] = (Revision(0),) * SLOTS
     """For each slot, the revision of the command that last changed it; 0: none has."""
-    gone: Mapping[ReplicaOwner, object] = msgspec.field(default_factory=dict)
+    decommissioned: Mapping[ReplicaOwner, object] = msgspec.field(default_factory=dict)
     """Owners in some chain that are proven dead, with the proof."""
     holdings: Mapping[ReplicaOwner, tuple[int, ...]] = msgspec.field(default_factory=dict)
     """The slots of each owner, ascending."""
@@ -126,19 +126,19 @@ class Ring(msgspec.Struct, frozen=True):
 
     def current(self, slot: int) -> ReplicaSet:
         """Return the current owners; empty before the first ring epoch."""
-        chain = self.replica_sets[slot]
-        return chain[0] if chain else ()
+        replica_sets = self.replica_sets[slot]
+        return replica_sets[0] if replica_sets else ()
 
     def next(self, slot: int) -> ReplicaSet:
         """Return the next owners; empty while the slot is settled."""
-        chain = self.replica_sets[slot]
-        return chain[1] if len(chain) == 2 else ()
+        replica_sets = self.replica_sets[slot]
+        return replica_sets[1] if len(replica_sets) == 2 else ()
 
     def slots_of(self, owner: ReplicaOwner) -> tuple[int, ...]:
         """Return the slots whose chain contains this owner, ascending."""
         return self.holdings.get(owner, ())
 
-    def under_replicated(self, whole: Mapping[ReplicaOwner, int]) -> int:
+    def under_replicated(self, in_sync: Mapping[ReplicaOwner, int]) -> int:
         """Return how many slots may lack a whole copy on a living owner.
 
         An owner counts only if it has reported whole copies in the newest ring epoch. A node that
@@ -154,9 +154,11 @@ class Ring(msgspec.Struct, frozen=True):
         """
         if not self.number:
             return SLOTS
-        lacking = {slot for slot, chain in enumerate(self.replica_sets) if len(chain) != 1}
+        lacking = {
+            slot for slot, replica_sets in enumerate(self.replica_sets) if len(replica_sets) != 1
+        }
         for owner, slots in self.holdings.items():
-            if whole.get(owner, 0) < self.number:
+            if in_sync.get(owner, 0) < self.number:
                 lacking.update(slots)
         return len(lacking)
 
@@ -164,22 +166,25 @@ class Ring(msgspec.Struct, frozen=True):
         """Assert all invariants. Cost: O(slots)."""
         assert len(self.replica_sets) == len(self.all_owners) == len(self.positions) == SLOTS
         holdings: dict[ReplicaOwner, list[int]] = {}
-        for slot, chain in enumerate(self.replica_sets):
-            assert len(chain) <= 2
-            assert bool(chain) == bool(self.number)
-            assert all(row and len(row) == len({*row}) <= limits.RING_REPLICAS for row in chain)
-            assert len(chain) < 2 or chain[0] != chain[1]
-            assert self.all_owners[slot] == distinct_owners(chain)
-            assert bool(chain) == (self.positions[slot] > 0)
+        for slot, replica_sets in enumerate(self.replica_sets):
+            assert len(replica_sets) <= 2
+            assert bool(replica_sets) == bool(self.number)
+            assert all(
+                replica_set and len(replica_set) == len({*replica_set}) <= limits.RING_REPLICAS
+                for replica_set in replica_sets
+            )
+            assert len(replica_sets) < 2 or replica_sets[0] != replica_sets[1]
+            assert self.all_owners[slot] == distinct_owners(replica_sets)
+            assert bool(replica_sets) == (self.positions[slot] > 0)
             assert self.positions[slot] <= self.revision
             for owner in self.all_owners[slot]:
                 holdings.setdefault(owner, []).append(slot)
         assert {owner: tuple(slots) for owner, slots in holdings.items()} == self.holdings
-        assert all(owner in holdings for owner in self.gone)
+        assert all(owner in holdings for owner in self.decommissioned)
 
 
-def distinct_owners(rows: Sequence[ReplicaSet]) -> ReplicaSet:
+def distinct_owners(replica_sets: Sequence[ReplicaSet]) -> ReplicaSet:
     """Return the owners of all rows, each once, in order of appearance."""
-    if len(rows) == 1:
-        return rows[0]
-    return tuple(dict.fromkeys(owner for row in rows for owner in row))
+    if len(replica_sets) == 1:
+        return replica_sets[0]
+    return tuple(dict.fromkeys(owner for replica_set in replica_sets for owner in replica_set))

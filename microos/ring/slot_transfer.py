@@ -34,7 +34,9 @@ from microos.ring.ring import ReplicaOwner
 class RingResponseHandler(Protocol):
     """Receives the answers to its requests."""
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
         """Process an answer; None: there will be none."""
 
 
@@ -74,7 +76,7 @@ class SlotTransferContext(Protocol):
         self, slot: int, owner: ReplicaOwner, revision: int, synced: bool, now: float
     ) -> None: ...
     def drop_slot(self, slot: int) -> None: ...
-    def raise_gc_watermark(self, slot: int, floor: bytes) -> None: ...
+    def raise_gc_watermark(self, slot: int, gc_watermark: bytes) -> None: ...
     def require_confirmation(self, slot: int, name: bytes) -> bool: ...
     def transfer_ended(self, transfer: SlotTransfer, now: float) -> None: ...
     def purge_ended(self, slot: int) -> None: ...
@@ -101,14 +103,16 @@ class SlotTransfer:
         """Request the next page, at the beginning the first."""
         replica = self.anti_entropy.replica
         digest = replica.store.digest(self.slot)
-        self._ask(ListSlotRequest, self.slot, digest, self._after)
+        self._send_to(ListSlotRequest, self.slot, digest, self._after)
 
-    def _ask(self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object) -> None:
+    def _send_to(self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object) -> None:
         context, ring = self.anti_entropy.context, self.anti_entropy.replica.ring
         request = kind(self.owner.boot, ring.revision, context.stamp(), *fields)  # type: ignore[arg-type]
         context.send_background_request(self, self.owner, request)
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
         raise NotImplementedError
 
 
@@ -117,9 +121,9 @@ class SlotPull(SlotTransfer):
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         super().__init__(anti_entropy, slot, owner)
-        self._wanted: list[bytes] = []
+        self._to_fetch: list[bytes] = []
         self._is_fetching = False
-        self._lacks_room = False
+        self._is_out_of_memory = False
         """Whether an entry didn't fit, in which case the source must not count as merged."""
         self._listing: ListSlotResponse | None = None
         self._first: ListSlotResponse | None = None
@@ -128,30 +132,32 @@ class SlotPull(SlotTransfer):
         """The slot's floor after the first page. If it has risen since, the source's entries may be
         older than a tombstone that has been purged here."""
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
         if self._is_fetching:
             self._is_fetching = False
-            entries = answer.entries if isinstance(answer, FetchKeysResponse) else ()
+            entries = response.entries if isinstance(response, FetchKeysResponse) else ()
             size = sum(len(name) + len(entry) for name, entry in entries)
             self.anti_entropy.fetched(len(entries), size)
-            if not isinstance(answer, FetchKeysResponse):
-                answer = None
-        match answer:
+            if not isinstance(response, FetchKeysResponse):
+                response = None
+        match response:
             case ListSlotResponse(code=0 | ReplicaCode.UNSYNCED, equal=True):
-                self._set_first(answer)
-                if answer.code == ReplicaCode.OK:
+                self._set_first(response)
+                if response.code == ReplicaCode.OK:
                     self.anti_entropy.confirm(self.slot, None)
-                self._end(answer, now)
+                self._end(response, now)
             case ListSlotResponse(code=0 | ReplicaCode.UNSYNCED):
-                self._set_first(answer)
-                self._listing = answer
-                if answer.code == ReplicaCode.OK:
-                    self.anti_entropy.confirm(self.slot, (name for name, _ in answer.names))
-                self._wanted = self._newer(answer, now)
+                self._set_first(response)
+                self._listing = response
+                if response.code == ReplicaCode.OK:
+                    self.anti_entropy.confirm(self.slot, (name for name, _ in response.names))
+                self._to_fetch = self._newer(response, now)
                 self._continue(now)
             case FetchKeysResponse() if self._listing is not None:
-                self._store_entries(answer, self._listing, now)
-                if self._lacks_room and self.anti_entropy.is_filling(self.slot):
+                self._store_entries(response, self._listing, now)
+                if self._is_out_of_memory and self.anti_entropy.is_filling(self.slot):
                     self.anti_entropy.transfer_ended(self, now)
                 else:
                     self._continue(now)
@@ -161,8 +167,8 @@ class SlotPull(SlotTransfer):
     def _set_first(self, listing: ListSlotResponse) -> None:
         if self._first is None:
             self._first = listing
-            self.anti_entropy.raise_gc_watermark(self.slot, listing.floor)
-            self._gc_watermark = self.anti_entropy.replica.store.floor(self.slot)
+            self.anti_entropy.raise_gc_watermark(self.slot, listing.gc_watermark)
+            self._gc_watermark = self.anti_entropy.replica.store.gc_watermark(self.slot)
 
     def _newer(self, listing: ListSlotResponse, now: float) -> list[bytes]:
         store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
@@ -173,7 +179,7 @@ class SlotPull(SlotTransfer):
         ]
 
     def _store_entries(
-        self, answer: FetchKeysResponse, listing: ListSlotResponse, now: float
+        self, response: FetchKeysResponse, listing: ListSlotResponse, now: float
     ) -> None:
         replica = self.anti_entropy.replica
         # In a settled slot, an entry without a quorum must not reach one by anti-entropy. In a
@@ -181,12 +187,12 @@ class SlotPull(SlotTransfer):
         honors_promise = (
             len(replica.ring.replica_sets[self.slot]) == 1 and self.slot in replica.synced
         )
-        is_whole = listing.code == ReplicaCode.OK and self._is_watermark_unchanged()
+        is_in_sync = listing.code == ReplicaCode.OK and self._is_watermark_unchanged()
         is_fill, stored = self.anti_entropy.is_filling(self.slot), 0
-        for name, entry in answer.entries:
-            if not is_whole and self._may_be_deleted(name, entry, now):
+        for name, entry in response.entries:
+            if not is_in_sync and self._may_be_deleted(name, entry, now):
                 continue
-            refused = replica.write_entry(
+            rejection = replica.write_entry(
                 self.slot,
                 name,
                 entry,
@@ -195,19 +201,19 @@ class SlotPull(SlotTransfer):
                 is_pulled=True,
                 is_fill=is_fill,
             )
-            if refused is None:
+            if rejection is None:
                 stored += 1
-            elif refused[0] == ReplicaCode.REFUSED:
+            elif rejection[0] == ReplicaCode.REJECTED:
                 self.anti_entropy.context.resolve(self.slot, name)
-            elif refused[0] == ReplicaCode.FULL and not is_evictable(entry):
-                self._lacks_room = True
+            elif rejection[0] == ReplicaCode.FULL and not is_evictable(entry):
+                self._is_out_of_memory = True
         if is_fill:
-            self.anti_entropy.filled(self.slot, stored, self._lacks_room, now)
-        last = answer.entries[-1][0] if answer.entries else None
-        if last in self._wanted:
-            del self._wanted[: self._wanted.index(last) + 1]
+            self.anti_entropy.filled(self.slot, stored, self._is_out_of_memory, now)
+        last = response.entries[-1][0] if response.entries else None
+        if last in self._to_fetch:
+            del self._to_fetch[: self._to_fetch.index(last) + 1]
         else:
-            self._wanted.clear()  # The source no longer has them.
+            self._to_fetch.clear()  # The source no longer has them.
 
     def _may_be_deleted(self, name: bytes, entry: bytes, now: float) -> bool:
         """Return whether to skip an entry, because its key may have been deleted since."""
@@ -219,13 +225,13 @@ class SlotPull(SlotTransfer):
         )
 
     def _is_watermark_unchanged(self) -> bool:
-        return self.anti_entropy.replica.store.floor(self.slot) == self._gc_watermark
+        return self.anti_entropy.replica.store.gc_watermark(self.slot) == self._gc_watermark
 
     def _continue(self, now: float) -> None:
         """Fetch the entries wanted from this page, then list the next page, or end."""
         listing = self._listing
         assert listing is not None
-        if self._wanted:
+        if self._to_fetch:
             self.fetch(now)
         elif self._may_continue(listing):
             self._after = listing.names[-1][0]
@@ -237,11 +243,13 @@ class SlotPull(SlotTransfer):
         """Request the next entries, as soon as the transfer rate allows."""
         if self.anti_entropy.may_fetch(self, now):
             self._is_fetching = True
-            self._ask(FetchKeysRequest, self.slot, tuple(self._wanted[: limits.KV_PAGE_NAMES]))
+            self._send_to(
+                FetchKeysRequest, self.slot, tuple(self._to_fetch[: limits.KV_PAGE_NAMES])
+            )
 
     def _end(self, listing: ListSlotResponse, now: float) -> None:
         first = self._first or listing
-        if self._is_watermark_unchanged() and not self._lacks_room:
+        if self._is_watermark_unchanged() and not self._is_out_of_memory:
             synced = first.code == ReplicaCode.OK
             self.anti_entropy.count_source(self.slot, self.owner, first.revision, synced, now)
         self.anti_entropy.transfer_ended(self, now)
@@ -264,20 +272,22 @@ class SlotHandover(SlotTransfer):
         self._pending = 0
         self._failed = False
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
-        match answer:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
+        match response:
             case ListSlotResponse(code=0, equal=True):
                 self.anti_entropy.drop_slot(self.slot)
                 self.anti_entropy.transfer_ended(self, now)
             case ListSlotResponse(code=0):
                 store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
-                for name, version in answer.names:
+                for name, version in response.names:
                     # No others matter, and a faulty owner may list names without end.
                     if store.get(self.slot, name, now_ms) is not None:
                         self._owner_versions[name] = version
-                self._gc_watermark = answer.floor
-                if self._may_continue(answer):
-                    self._after = answer.names[-1][0]
+                self._gc_watermark = response.gc_watermark
+                if self._may_continue(response):
+                    self._after = response.names[-1][0]
                     self.list_names()
                 else:
                     self._write_missing(now)
@@ -338,13 +348,13 @@ class TombstonePurge:
             return
         entries = tuple((name, entry) for name, _ in self._old if (entry := self._entry(name)))
         for owner in self._others:
-            self._ask(StoreTombstonesRequest, owner, entries)
+            self._send_to(StoreTombstonesRequest, owner, entries)
 
     def _entry(self, name: bytes) -> bytes | None:
         entry = self._anti_entropy.replica.store.get(self._slot, name, 0)
         return entry if entry is not None and is_tombstone(entry) else None
 
-    def _ask(
+    def _send_to(
         self,
         kind: type[StoreTombstonesRequest | PurgeTombstonesRequest],
         owner: ReplicaOwner,
@@ -354,11 +364,13 @@ class TombstonePurge:
         request = kind(owner.boot, self._revision, context.stamp(), self._slot, what)
         context.send_background_request(self, owner, request)
 
-    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
+    def on_response(
+        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
+    ) -> None:
         """Count an owner that has all tombstones."""
         if self._is_purging:
             return
-        self._failed |= not isinstance(answer, ReplicaResponse) or answer.code != 0
+        self._failed |= not isinstance(response, ReplicaResponse) or response.code != 0
         self._pending -= 1
         if self._pending == 0:
             if self._failed:
@@ -371,6 +383,6 @@ class TombstonePurge:
         self._is_purging = True
         if replica.code_to_purge(self._slot, self._revision) == ReplicaCode.OK:
             for owner in self._others:
-                self._ask(PurgeTombstonesRequest, owner, self._old)
+                self._send_to(PurgeTombstonesRequest, owner, self._old)
             replica.store.purge(self._slot, self._old)
         self._anti_entropy.purge_ended(self._slot)

@@ -153,7 +153,7 @@ class EntryStore:
         """Return the digest of the slot: equal copies have equal digests."""
         return self._digests.get(slot, 0)
 
-    def floor(self, slot: int) -> bytes:
+    def gc_watermark(self, slot: int) -> bytes:
         """Return the highest version of any tombstone purged from the slot."""
         return self._gc_watermarks.get(slot, NO_VERSION)
 
@@ -181,8 +181,8 @@ class EntryStore:
 
     def has_room(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Return whether there is memory for an entry. Writes that free memory always fit."""
-        kept = self._slots.get(slot, {}).get(name)
-        more = cost_of(name, entry) - (0 if kept is None else cost_of(name, kept))
+        stored = self._slots.get(slot, {}).get(name)
+        more = cost_of(name, entry) - (0 if stored is None else cost_of(name, stored))
         limit = self.size_max
         if is_tombstone(entry):
             limit += limit // TOMBSTONE_SHARE
@@ -195,10 +195,10 @@ class EntryStore:
     def make_room(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Evict values if the memory is short; return whether there is memory for an entry."""
         if self._evictable and not is_tombstone(entry):
-            most = self.size_max - self.size_max // TOMBSTONE_RESERVE - cost_of(name, entry)
-            while self._evictable and self.size - self.tombstone_size > most:
-                oldest, its_slot = next(iter(self._evictable.items()))
-                self.apply(its_slot, oldest, to_tombstone(self._slots[its_slot][oldest]))
+            size_limit = self.size_max - self.size_max // TOMBSTONE_RESERVE - cost_of(name, entry)
+            while self._evictable and self.size - self.tombstone_size > size_limit:
+                oldest, oldest_slot = next(iter(self._evictable.items()))
+                self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))
                 self.evicted += 1
         return self.has_room(slot, name, entry)
 
@@ -207,16 +207,16 @@ class EntryStore:
         entries = self._slots.get(slot)
         if entries is None:
             entries = self._slots[slot] = {}
-        kept = entries.get(name)
-        if not is_newer(entry, kept):
+        stored = entries.get(name)
+        if not is_newer(entry, stored):
             return False
-        if kept is not None:
-            self._uncharge(slot, name, kept)
+        if stored is not None:
+            self._uncharge(slot, name, stored)
         entries[name] = entry
         self._digests[slot] = self._digests.get(slot, 0) ^ _entry_hash(name, entry)
         cost = cost_of(name, entry)
         self.size += cost
-        had_value = kept is not None and not is_tombstone(kept)
+        had_value = stored is not None and not is_tombstone(stored)
         if is_tombstone(entry):
             self.tombstone_size += cost
             self.tombstones[slot] = self.tombstones.get(slot, 0) + 1
@@ -323,7 +323,7 @@ class EntryStore:
         names: list[bytes] = []
         evictable: dict[bytes, int] = {}
         tombstones: dict[int, int] = {}
-        digests = {slot: xxh3(floor) for slot, floor in self._gc_watermarks.items()}
+        digests = {slot: xxh3(gc_watermark) for slot, gc_watermark in self._gc_watermarks.items()}
         for slot, entries in self._slots.items():
             for name, entry in entries.items():
                 size += cost_of(name, entry)

@@ -63,7 +63,7 @@ class ChangeStreamTable:
             self._set_timer(created, now + EXPIRY_SECONDS)
         stream = self._streams.get(node_id)
         if stream is None or stream.number != request.stream:
-            return ReplicaCode.REFUSED
+            return ReplicaCode.REJECTED
         self._remove(stream, request.remove)
         if self._count + len(request.add) > limits.KV_WATCHERS_MAX:
             return ReplicaCode.FULL

@@ -222,7 +222,7 @@ class FakeKv:
             current=((a, b),) * (SLOTS - 1) + ((b, dead),),
             next=((),) * (SLOTS - 1) + ((b, a),),
             positions=(Revision(7),) * SLOTS,
-            gone={dead: DecommissionReason.LEFT},
+            decommissioned={dead: DecommissionReason.LEFT},
         )
         return state.ring()
 

@@ -83,7 +83,7 @@ async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> No
 
     assert await things.expire("n", 0.05)
     while await things.exists("n"):
-        await things._pause(0.01)
+        await things._sleep(0.01)
     assert await things.put("n", 1, if_absent=True, ttl=3e6)
     assert await things.get("n") == 1
 
@@ -174,7 +174,7 @@ async def test_buckets_on_redis_conform() -> None:
         things, expired = buckets.bucket("things", int), _entry(_next_version(), encode(1), 1)
         buckets._server.write([(b"things:late", expired)], 0)
         while await things.exists("late"):
-            await things._pause(0.01)
+            await things._sleep(0.01)
         assert await things.put("late", 2, if_absent=True)
         with pytest.raises(ConflictError):
             await things.put("late", 3, if_absent=True)

@@ -88,7 +88,7 @@ class Local:
             effects = self.core.take()
         self.core.check()
         [(found, result)] = effects.done
-        assert (found, effects.asks) == (number, ())
+        assert (found, effects.requests) == (number, ())
         if isinstance(result, MicroosError):
             raise result
         return result

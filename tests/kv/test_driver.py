@@ -136,7 +136,7 @@ def test_a_request_that_cannot_be_encoded_costs_no_other(monkeypatch: pytest.Mon
                 if number % 50 == 0:
                     nursery.start_soon(bad, number)
         await cluster.sleep(1.0)
-        assert driver(cluster, 0).core._asked == {}
+        assert driver(cluster, 0).core._outstanding == {}
 
     run_cluster(scenario, 5, seed=5)
 
@@ -177,7 +177,7 @@ def test_background_work_goes_on_after_exceptions_while_sending(
         for number, node in enumerate(cluster.nodes):
             assert node.statistics().counters["internal_errors"] > 0
             assert node.kv.statistics().tombstones == 0
-            assert driver(cluster, number).core._asked == {}
+            assert driver(cluster, number).core._outstanding == {}
 
     brief = Settings.local(kv={"tombstone_window": 1.0})
     run_cluster(scenario, 3, seed=5, settings=brief)
@@ -320,7 +320,7 @@ def test_operations_of_one_turn_travel_together_and_large_values_one_by_one() ->
                 nursery.start_soon(fail, key)
         assert len(refused) == len(small)
         assert cluster[0].kv.statistics().in_flight == 0
-        owed = driver(cluster, 0).core._asked.values()
+        owed = driver(cluster, 0).core._outstanding.values()
         await cluster.wait_until(
             lambda: not any(generation for _, _, generation in owed), 5.0, "nothing is owed"
         )

@@ -84,10 +84,10 @@ class Harness:
 
     def perform(self) -> None:
         effects: StoreEffects = self.core.take()
-        self.asks += effects.asks
+        self.asks += effects.requests
         self.done |= dict(effects.done)
         self.answers += [
-            (h, answer) for h, answer in effects.answers if isinstance(answer, CoordinateResponse)
+            (h, answer) for h, answer in effects.responses if isinstance(answer, CoordinateResponse)
         ]
         self.core.check()
 
@@ -116,7 +116,9 @@ class Harness:
             self.tell(ask, answer)
 
     def get(self, *, one: bool = False) -> int:
-        number = self.core.get(self.slot, NAME, one=one, deadline=self.now + 2.0, now=self.now)
+        number = self.core.get(
+            self.slot, NAME, consistency_one=one, deadline=self.now + 2.0, now=self.now
+        )
         self.perform()
         return number
 
@@ -133,7 +135,7 @@ class Harness:
             self.slot,
             NAME,
             value,
-            left=left,
+            ttl_ms=left,
             condition=Version(condition),
             deadline=self.now + timeout,
             now=self.now,

@@ -236,13 +236,13 @@ class Simulation:
 
     def _perform(self, number: int, boot: int, core: StoreCore) -> None:
         effects = core.take()
-        for ask in effects.asks:
+        for ask in effects.requests:
             self._send(number, boot, ask)
         for operation, outcome in effects.done:
             finish = self._pending.pop((number, boot, operation), None)
             if finish is not None:
                 finish(outcome)
-        for handle, answer in effects.answers:
+        for handle, answer in effects.responses:
             self._answer_later(handle, encode(answer))
 
     def _arm(self, number: int, boot: int, core: StoreCore) -> None:
@@ -403,17 +403,24 @@ class Simulation:
         deadline = now + timeout
         data = None if kind == "delete" else encode(value)
         if kind == "get":
-            token = core.get(slot, name, one=one, deadline=deadline, now=now)
+            token = core.get(slot, name, consistency_one=one, deadline=deadline, now=now)
         elif condition is None:
             token = core.put(
-                slot, name, data, left=left, one=one, version=None, deadline=deadline, now=now
+                slot,
+                name,
+                data,
+                ttl_ms=left,
+                consistency_one=one,
+                version=None,
+                deadline=deadline,
+                now=now,
             )
         else:
             token = core.write_if(
                 slot,
                 name,
                 data,
-                left=left,
+                ttl_ms=left,
                 condition=condition,
                 deadline=deadline,
                 now=now,

@@ -115,7 +115,7 @@ class Harness:
         """Answer the first request, or the first of a kind; return the request."""
         at = next(n for n, ask in enumerate(self.asks) if kind is None or type(ask[2]) is kind)
         transfer, asked, request = self.asks.pop(at)
-        transfer.answered(asked, answer, self.now)
+        transfer.on_response(asked, answer, self.now)
         self.anti_entropy.check()
         return request
 
@@ -172,13 +172,13 @@ def test_fill_ends_after_enough_sources_and_a_wait_for_the_others() -> None:
     ]
     harness.answer(compared(slot))
     harness.answer(compared(slot))
-    assert not harness.replica.is_whole(slot)
+    assert not harness.replica.is_in_sync(slot)
 
     harness.wait(EXTRA_SOURCES_WAIT - 0.1)
-    assert not harness.replica.is_whole(slot)
+    assert not harness.replica.is_in_sync(slot)
     harness.wait(0.2)
 
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
 
 
 def test_fill_does_not_wait_for_extra_sources_that_are_down() -> None:
@@ -188,10 +188,10 @@ def test_fill_does_not_wait_for_extra_sources_that_are_down() -> None:
     assert harness.kinds() == [("CompareDigestsRequest", "a"), ("CompareDigestsRequest", "b")]
 
     harness.answer(compared(slot))
-    assert not harness.replica.is_whole(slot)
+    assert not harness.replica.is_in_sync(slot)
     harness.answer(compared(slot))
 
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
 
 
 def test_copy_that_is_not_whole_is_no_source() -> None:
@@ -203,7 +203,7 @@ def test_copy_that_is_not_whole_is_no_source() -> None:
 
     harness.wait(EXTRA_SOURCES_WAIT + 1.0)
 
-    assert not harness.replica.is_whole(slot)
+    assert not harness.replica.is_in_sync(slot)
 
 
 def test_source_with_an_older_ring_does_not_count() -> None:
@@ -213,7 +213,7 @@ def test_source_with_an_older_ring_does_not_count() -> None:
     harness.answer(compared(slot))
     harness.answer(CompareDigestsResponse(0, 1, 1, (slot,)))
 
-    assert not harness.replica.is_whole(slot)
+    assert not harness.replica.is_in_sync(slot)
     harness.wait(0.2)
     assert harness.kinds()[-1] == ("CompareDigestsRequest", "b")
 
@@ -239,7 +239,7 @@ def test_different_slot_is_listed_fetched_and_counted() -> None:
     assert request.names == (names[1][0], names[2][0])
     assert len(harness.replica.store) == 3
     assert harness.anti_entropy.bytes_pulled == sum(len(n) + 25 for n, _ in names[1:])
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
 
 
 def rejoining() -> tuple[Harness, int]:
@@ -270,9 +270,9 @@ def test_fill_drops_entries_up_to_the_floor_that_no_source_has() -> None:
             ListSlotResponse(0, 1000, 1, False, owner_versions, True, floor), ListSlotRequest
         )
 
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
     assert [name for name, _ in harness.replica.store.entries(slot)] == [b"b\0old", b"b\0young"]
-    assert harness.replica.store.floor(slot) == floor
+    assert harness.replica.store.gc_watermark(slot) == floor
 
 
 def test_source_with_a_higher_floor_restarts_the_fill() -> None:
@@ -286,12 +286,12 @@ def test_source_with_a_higher_floor_restarts_the_fill() -> None:
     harness.answer(
         ListSlotResponse(0, 1000, 1, False, everything[1:], True, higher), ListSlotRequest
     )
-    assert not harness.replica.is_whole(slot)
+    assert not harness.replica.is_in_sync(slot)
 
     harness.wait(0.2)
     harness.answer(compared(different=(slot,)), CompareDigestsRequest)
     harness.answer(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
     assert len(harness.replica.store.names(slot, b"", 9)) == 3
 
 
@@ -305,7 +305,7 @@ def test_fill_keeps_entries_that_are_written_again_during_it() -> None:
     harness.answer(compared(different=(slot,)), CompareDigestsRequest)
     harness.answer(ListSlotResponse(0, 1000, 1, False, (), True, floor), ListSlotRequest)
 
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
     assert [name for name, _ in harness.replica.store.entries(slot)] == [b"b\0gone", b"b\0young"]
 
 
@@ -318,7 +318,7 @@ def test_fill_drops_nothing_if_a_source_has_equal_entries() -> None:
     harness.answer(compared(slot))
     harness.answer(compared(slot))
 
-    assert harness.replica.is_whole(slot)
+    assert harness.replica.is_in_sync(slot)
     assert len(harness.replica.store.names(slot, b"", 9)) == 3
 
 

@@ -89,7 +89,7 @@ def test_restart_changes_owners_and_not_the_table() -> None:
     for slot, row in enumerate(rows("abcd")):
         renamed = tuple(owner("b", 2) if one == owner("b") else one for one in row)
         assert replica_sets[slot] == ((row,) if renamed == row else (row, renamed))
-    assert log.state.gone == {owner("b"): DecommissionReason.BOOT}
+    assert log.state.decommissioned == {owner("b"): DecommissionReason.BOOT}
     assert log.notes[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
 
 
@@ -183,7 +183,7 @@ def test_older_boot_cannot_replace_a_newer_member() -> None:
     denied = log.denied(proposal(3, "abc"))
 
     assert denied.error == "ConflictError"
-    assert owner("a", 2) not in log.state.gone
+    assert owner("a", 2) not in log.state.decommissioned
 
 
 def test_older_boot_cannot_replace_a_newer_owner_that_is_no_member() -> None:
@@ -192,16 +192,16 @@ def test_older_boot_cannot_replace_a_newer_owner_that_is_no_member() -> None:
     assert log.denied(proposal(3, "abc")).error == "ConflictError"
     log.propose("a3bc")
 
-    assert log.state.gone == {owner("a", 2): DecommissionReason.BOOT}
+    assert log.state.decommissioned == {owner("a", 2): DecommissionReason.BOOT}
 
 
 def test_member_that_left_is_gone_until_no_slot_refers_to_it() -> None:
     log = Log().propose("abcd").propose("abc", gone=(owner("d"), owner("z")))
-    assert log.state.gone == {owner("d"): DecommissionReason.LEFT}
+    assert log.state.decommissioned == {owner("d"): DecommissionReason.LEFT}
 
     log.settle()
 
-    assert log.state.gone == {}
+    assert log.state.decommissioned == {}
     assert list(log.state.newest) == ["a", "b", "c"]
 
 
@@ -212,7 +212,7 @@ def test_operator_can_declare_only_owners_gone() -> None:
     again = log.done(DecommissionOwners((owner("b"),)))
 
     assert (done.count, again.count) == (1, 0)
-    assert log.state.gone == {owner("b"): DecommissionReason.OPERATOR}
+    assert log.state.decommissioned == {owner("b"): DecommissionReason.OPERATOR}
     assert log.notes[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
     assert log.state.revision == 2
     assert log.state.positions == (1,) * SLOTS
@@ -225,7 +225,7 @@ def test_gone_owner_cannot_be_a_member_of_the_next_epoch() -> None:
     assert log.denied(proposal(2, "abcd")).error == "ConflictError"
     log.propose("ab2c")
 
-    assert log.state.gone == {owner("b"): DecommissionReason.BOOT}
+    assert log.state.decommissioned == {owner("b"): DecommissionReason.BOOT}
 
 
 # Settling.
@@ -405,7 +405,7 @@ def test_living_boot_is_never_proven_dead(steps: list[tuple[str, object, object]
             for member in log.state.members:
                 highest[member.node_id] = max(highest.get(member.node_id, 0), member.boot)
 
-        for one in log.state.gone:
+        for one in log.state.decommissioned:
             assert one.boot < highest[one.node_id]
 
 

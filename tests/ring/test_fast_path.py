@@ -155,7 +155,9 @@ def test_many_keys_are_read_with_two_requests_and_undecided_if_copies_differ() -
     names = [(harness.slot, name) for name in (agreed, newer, missing, long)] + [(here, own)]
     core.replica.store.apply(here, own, entry(7))
 
-    number = core.get_many(names, one=False, deadline=harness.now + 2.0, now=harness.now)
+    number = core.get_many(
+        names, consistency_one=False, deadline=harness.now + 2.0, now=harness.now
+    )
     harness.perform()
     assert len(harness.asks) == 2
     for ask, version in zip(harness.asks[:], (5, 6), strict=True):
@@ -177,7 +179,9 @@ def test_reads_of_one_turn_are_batched_and_spread_over_the_owners() -> None:
     harness = owner_with(entry(5))
     core = harness.core
     numbers = [
-        core.get(harness.slot, NAME, one=False, deadline=harness.now + 2.0, now=harness.now)
+        core.get(
+            harness.slot, NAME, consistency_one=False, deadline=harness.now + 2.0, now=harness.now
+        )
         for _ in range(400)
     ]
 
@@ -194,7 +198,9 @@ def test_reads_of_one_turn_are_batched_and_spread_over_the_owners() -> None:
 def test_reads_beyond_one_page_of_the_answer_fall_back() -> None:
     harness = non_owner()
     numbers = [
-        harness.core.get(harness.slot, NAME, one=True, deadline=harness.now + 2.0, now=harness.now)
+        harness.core.get(
+            harness.slot, NAME, consistency_one=True, deadline=harness.now + 2.0, now=harness.now
+        )
         for _ in range(9)
     ]
     harness.perform()
@@ -342,7 +348,7 @@ def test_hedge_delay_adapts_to_the_usual_latency() -> None:
     assert kinds(harness)[:2] == ["MultiReadRequest", "KeyReadRequest"]
     for _ in range(50):
         harness.core.reads.observe_latency(60.0)
-    assert harness.core.reads.answer_timeout < 1.0
+    assert harness.core.reads.response_timeout < 1.0
 
 
 def test_late_answer_does_not_end_a_read_twice() -> None:
@@ -412,8 +418,8 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
                 harness.slot,
                 NAME,
                 bytes(size),
-                left=0,
-                one=False,
+                ttl_ms=0,
+                consistency_one=False,
                 version=None,
                 deadline=harness.now + 2.0,
                 now=harness.now,
@@ -444,8 +450,8 @@ def test_write_gets_its_clocks_with_answers_to_other_writes() -> None:
         harness.slot,
         NAME,
         b"w",
-        left=0,
-        one=False,
+        ttl_ms=0,
+        consistency_one=False,
         version=None,
         deadline=harness.now + 2,
         now=harness.now,
@@ -622,14 +628,14 @@ def test_batch_collected_before_the_slot_changed_falls_back(kind: str) -> None:
     harness.up("abcde")
     core, deadline = harness.core, harness.now + 2.0
     if kind == "get":
-        core.get(harness.slot, NAME, one=False, deadline=deadline, now=harness.now)
+        core.get(harness.slot, NAME, consistency_one=False, deadline=deadline, now=harness.now)
     else:
         core.put(
             harness.slot,
             NAME,
             b"v",
-            left=0,
-            one=False,
+            ttl_ms=0,
+            consistency_one=False,
             version=None,
             deadline=deadline,
             now=harness.now,

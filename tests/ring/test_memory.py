@@ -48,8 +48,8 @@ class Group:
             slot,
             name,
             None if value is None else encode(value),
-            left=int(ttl * 1000.0),
-            one=False,
+            ttl_ms=int(ttl * 1000.0),
+            consistency_one=False,
             version=None,
             deadline=self.now + 5.0,
             now=self.now,
@@ -68,7 +68,7 @@ class Group:
             for name, core in self.cores.items():
                 effects = core.take()
                 self.results += [result for _, result in effects.done]
-                for ask in effects.asks:
+                for ask in effects.requests:
                     other = self.cores[ask.owner.node_id]
                     answer = other.serve(ask.request, NodeId(name), self.now, 0)
                     assert answer is not None

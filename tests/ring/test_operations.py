@@ -301,7 +301,7 @@ def test_repair_refused_for_a_promise_is_finally_decided_by_a_ballot() -> None:
             assert isinstance(repair, KeyWriteRequest)
             assert repair.repair
             harness.answer(
-                harness.asks[0].owner.node_id, ReplicaCode.REFUSED, promised=version_bytes(9, 2)
+                harness.asks[0].owner.node_id, ReplicaCode.REJECTED, promised=version_bytes(9, 2)
             )
     assert reads == 5
     assert harness.now - started < 0.2
@@ -443,7 +443,7 @@ def test_write_renewed_by_another_coordinator_succeeds_with_its_own_version() ->
     assert isinstance(tried, PaxosAccept)
     ballot = version_bytes(stamp_of(tried.entry) + 1000, 2)
     for name in ("b", "c"):
-        harness.answer(name, ReplicaCode.REFUSED, promised=ballot)
+        harness.answer(name, ReplicaCode.REJECTED, promised=ballot)
     again = renew_entry(tried.entry, ballot)
     harness.core.replica.store.apply(harness.slot, NAME, again)
 
@@ -644,7 +644,7 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
 def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b", ReplicaCode.REFUSED)
+    harness.answer("b", ReplicaCode.REJECTED)
     harness.asks.clear()
 
     harness.wait(0.3)
@@ -854,7 +854,7 @@ def test_no_state_remains_of_ended_and_cancelled_operations(
                 harness.tell(ask, CoordinateResponse(0, 1, 1, version_bytes(5, 1)))
             elif what == "refuse":
                 code = [
-                    ReplicaCode.REFUSED,
+                    ReplicaCode.REJECTED,
                     ReplicaCode.FULL,
                     ReplicaCode.UNSYNCED,
                     ReplicaCode.BEHIND,
@@ -881,7 +881,7 @@ def test_no_state_remains_of_ended_and_cancelled_operations(
     harness.perform()
     core = harness.core
     assert core.in_flight == 0
-    assert not any(isinstance(target, RingOperation) for target, _, _ in core._asked.values())
+    assert not any(isinstance(target, RingOperation) for target, _, _ in core._outstanding.values())
     for left in (core._queues, core._queued, core._handles, core._armed):
         assert not left
 

@@ -279,7 +279,7 @@ def test_only_participating_nodes_are_members() -> None:
     leader.run(1.0)
 
     assert leader.members() == "ab"
-    assert leader.state.gone == {}
+    assert leader.state.decommissioned == {}
 
 
 def test_restarted_member_is_replaced_by_its_new_boot_at_once() -> None:
@@ -288,7 +288,7 @@ def test_restarted_member_is_replaced_by_its_new_boot_at_once() -> None:
     leader.run(1.0)
 
     assert leader.members() == "ab2c"
-    assert [*leader.state.gone] == [owner("b")]
+    assert [*leader.state.decommissioned] == [owner("b")]
 
 
 def test_new_process_joins_late_if_others_with_its_name_have_crashed() -> None:
@@ -322,7 +322,7 @@ def test_member_that_left_is_removed_at_once_and_gone() -> None:
     leader.see("d", "left")
     (command,) = leader.run(1.0)
 
-    assert isinstance(command, ProposeRingEpoch) and command.gone == (owner("d"),)
+    assert isinstance(command, ProposeRingEpoch) and command.decommissioned == (owner("d"),)
     assert leader.members() == "abc"
 
 
@@ -330,12 +330,12 @@ def test_node_that_leaves_after_its_removal_is_gone() -> None:
     leader = ring_of("abcd")
     leader.see("d", participate=False)
     leader.run(1.0)
-    assert leader.state.gone == {}
+    assert leader.state.decommissioned == {}
 
     leader.see("d", "left")
     leader.run(5.0)
 
-    assert [*leader.state.gone] == [owner("d")]
+    assert [*leader.state.decommissioned] == [owner("d")]
     assert leader.run(60.0) == []
 
 
@@ -344,12 +344,12 @@ def test_old_boot_is_gone_after_a_restart_without_participation() -> None:
     leader = ring_of("abcd")
     leader.see("d", participate=False)
     leader.run(1.0)
-    assert leader.state.gone == {}
+    assert leader.state.decommissioned == {}
 
     leader.see("d", boot=2, participate=False)
     leader.run(5.0)
 
-    assert [*leader.state.gone] == [owner("d")]
+    assert [*leader.state.decommissioned] == [owner("d")]
     assert leader.run(60.0) == []
 
 
@@ -358,7 +358,7 @@ def test_leave_of_an_unknown_boot_is_judged_by_its_incarnation() -> None:
     leader.see("c", "left", boot=0, incarnation=5)
     leader.run(1.0)
 
-    assert [*leader.state.gone] == [owner("c")]
+    assert [*leader.state.decommissioned] == [owner("c")]
 
 
 def test_last_member_is_never_removed() -> None:
@@ -704,7 +704,9 @@ class Schedule:
             new = {member.node_id: member for member in command.members}
             for name, view in views.items():
                 node = NodeId(name)
-                if view.state == "suspect" and not (node in old and old[node].owner in before.gone):
+                if view.state == "suspect" and not (
+                    node in old and old[node].owner in before.decommissioned
+                ):
                     assert new.get(node) == old.get(node)
                 if view.state in ("dead", "left"):
                     assert node not in new or node in old
@@ -730,7 +732,7 @@ class Schedule:
                 ]
                 assert len(living) >= quorum_size(len(row))
                 former = before.current[slot]
-                survivors = [o for o in former if o not in before.gone]
+                survivors = [o for o in former if o not in before.decommissioned]
                 assert (slot in lossy) == (len(survivors) < {1: 1, 2: 1, 3: 2}[len(former)])
 
 
@@ -763,6 +765,6 @@ def test_random_schedules_follow_the_rules_and_settle_in_the_end(seed: int) -> N
     assert [member.owner for member in leader.state.members] == [
         owner(name, schedule.boots[name]) for name in sorted(leader.views)
     ]
-    assert leader.state.gone == {}
+    assert leader.state.decommissioned == {}
     assert leader.state.paused == ""
     assert leader.planner.deadline == inf

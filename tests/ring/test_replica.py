@@ -156,8 +156,8 @@ def test_ballot_is_promised_once_and_older_ones_are_refused() -> None:
     assert copy.prepare(10).code == ReplicaCode.OK
     for number in (9, 10):
         refused = copy.prepare(number)
-        assert (refused.code, refused.promised) == (ReplicaCode.REFUSED, ballot(10))
-    assert copy.accept(entry(9, flags=CONDITIONAL)).code == ReplicaCode.REFUSED
+        assert (refused.code, refused.promised) == (ReplicaCode.REJECTED, ballot(10))
+    assert copy.accept(entry(9, flags=CONDITIONAL)).code == ReplicaCode.REJECTED
     assert copy.read().entry is None
     assert copy.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
     assert copy.prepare(11).entry == entry(10, flags=CONDITIONAL)
@@ -169,7 +169,7 @@ def test_ballot_must_be_above_the_stored_version() -> None:
 
     refused = copy.prepare(15)
 
-    assert (refused.code, refused.promised) == (ReplicaCode.REFUSED, ballot(20))
+    assert (refused.code, refused.promised) == (ReplicaCode.REJECTED, ballot(20))
     assert copy.prepare(21).code == ReplicaCode.OK
 
 
@@ -181,7 +181,7 @@ def test_late_accept_does_not_replace_a_newer_conditional_write() -> None:
 
     late = copy.accept(entry(10, flags=CONDITIONAL))
 
-    assert (late.code, late.promised) == (ReplicaCode.REFUSED, ballot(12))
+    assert (late.code, late.promised) == (ReplicaCode.REJECTED, ballot(12))
     assert copy.read().entry == entry(12, flags=CONDITIONAL)
 
 
@@ -201,10 +201,10 @@ def test_repair_of_a_conditional_entry_honors_a_promise() -> None:
     refused = copy.write(entry(8, flags=CONDITIONAL), repair=True)
     plain = copy.write(entry(7), repair=True)
 
-    assert (refused.code, refused.promised) == (ReplicaCode.REFUSED, ballot(10))
+    assert (refused.code, refused.promised) == (ReplicaCode.REJECTED, ballot(10))
     assert plain.code == ReplicaCode.OK
     pulled = entry(8, flags=CONDITIONAL)
-    assert copy.pull(pulled, honors_promise=True) == (ReplicaCode.REFUSED, None, ballot(10))
+    assert copy.pull(pulled, honors_promise=True) == (ReplicaCode.REJECTED, None, ballot(10))
     assert copy.pull(pulled, honors_promise=False) is None
 
 
@@ -232,10 +232,10 @@ def test_dropped_promises_leave_a_floor(
         copy.ask(PaxosPrepare, copy.slot, b"b\0%d" % n, ballot(number))
 
     # The promises 30 and 10 are dropped. Ballots up to 30 are now refused for every key.
-    assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(30)).code == ReplicaCode.REFUSED
+    assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(30)).code == ReplicaCode.REJECTED
     assert (
         copy.ask(PaxosAccept, copy.slot, b"b\0%d" % 1, entry(10, flags=CONDITIONAL)).code
-        == ReplicaCode.REFUSED
+        == ReplicaCode.REJECTED
     )
     assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(31)).code == ReplicaCode.OK
 
@@ -262,7 +262,7 @@ def test_nothing_accepted_is_older_than_a_promise_given_before(
             continue
         if what == "accept":
             code = copy.accept(entry(number, b"atomic", flags=CONDITIONAL)).code
-            assert number >= promised or code == ReplicaCode.REFUSED
+            assert number >= promised or code == ReplicaCode.REJECTED
         elif what == "repair":
             copy.write(entry(number, b"repair", flags=CONDITIONAL), repair=True)
         else:
@@ -278,7 +278,7 @@ def test_nothing_accepted_is_older_than_a_promise_given_before(
 
 def test_copies_are_whole_in_the_first_epoch_and_later_owners_are_filled() -> None:
     copy = Copy("abcd")
-    assert all(copy.replica.is_whole(s) for s in range(SLOTS) if copy.is_owner(s))
+    assert all(copy.replica.is_in_sync(s) for s in range(SLOTS) if copy.is_owner(s))
     late = Replica(owner("e"), EntryStore(1 << 20), VersionClock(1000.0, NOW))
     late.change_ring(copy.log.state.ring())
     copy.log.propose("abcde")
@@ -387,7 +387,7 @@ def test_tombstones_to_be_purged_are_stored_where_they_are_newer() -> None:
         StoreTombstonesRequest, copy.slot, ((NAME, tombstone(ballot(8), flags=CONDITIONAL)),)
     )
 
-    assert (old.code, barred.code) == (ReplicaCode.OK, ReplicaCode.REFUSED)
+    assert (old.code, barred.code) == (ReplicaCode.OK, ReplicaCode.REJECTED)
     assert copy.read().entry == entry(5)
     kept = copy.replica.store.get(copy.slot, b"b\0x", 0)
     assert kept is not None
@@ -420,7 +420,7 @@ def test_older_value_is_refused_after_a_purge() -> None:
     )
     refused = copy.prepare(4), copy.accept(entry(5, flags=CONDITIONAL))
     assert [(each.code, each.promised) for each in refused] == [
-        (ReplicaCode.REFUSED, ballot(5))
+        (ReplicaCode.REJECTED, ballot(5))
     ] * 2
     assert copy.read().entry is None
 
@@ -467,7 +467,7 @@ def test_no_tombstone_is_purged_while_owners_change_or_the_copy_is_not_whole() -
     copy.write(tombstone(ballot(5)))
     late = copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),), revision=revision)
     assert late.code == ReplicaCode.NEWER_SLOT
-    assert copy.replica.store.floor(copy.slot) == NO_VERSION
+    assert copy.replica.store.gc_watermark(copy.slot) == NO_VERSION
     assert copy.read().entry is not None
 
 

@@ -100,7 +100,7 @@ class StoreMachine(RuleBasedStateMachine):
         store.check()
         assert len(store) == len(self.kept)
         assert {*store.slots()} == {slot for slot, _ in self.kept}
-        assert {slot: store.floor(slot) for slot in range(3)} == self.floors
+        assert {slot: store.gc_watermark(slot) for slot in range(3)} == self.floors
         for (slot, name), entry in self.kept.items():
             assert store.get(slot, name, self.now) == expire_if_due(entry, self.now)
         for slot in range(3):
@@ -239,7 +239,7 @@ def test_copies_whose_floors_differ_have_different_digests() -> None:
     one.purge(0, [(b"b\0k", version_bytes(5, 1))])
     assert one.digest(0) != other.digest(0)
 
-    assert other.raise_gc_watermark(0, one.floor(0))
+    assert other.raise_gc_watermark(0, one.gc_watermark(0))
     assert one.digest(0) == other.digest(0)
     assert not other.raise_gc_watermark(0, version_bytes(4, 1))
 

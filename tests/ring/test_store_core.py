@@ -284,8 +284,8 @@ def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone()
     )
     core.receive(RingChanged(log.state.ring()), 0.0)
     core.receive(LiveMembersChanged({NodeId(name): BootId(1) for name in "abcd"}), 0.0)
-    core.put(7, b"k", b"v", left=0, one=False, version=None, deadline=1.0, now=0.0)
-    clocks = core.take().asks
+    core.put(7, b"k", b"v", ttl_ms=0, consistency_one=False, version=None, deadline=1.0, now=0.0)
+    clocks = core.take().requests
     for asked in clocks:
         core.receive(
             RingResponseReceived(
@@ -293,7 +293,7 @@ def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone()
             ),
             0.0,
         )
-    ask = core.take().asks[0]
+    ask = core.take().requests[0]
     log.propose("be")
     assert log.state.next[7]
 
@@ -301,7 +301,7 @@ def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone()
     core.receive(
         RingResponseReceived(ask.token, MultiWriteResponse(ReplicaCode.OK, newer, 1, codes)), 0.1
     )
-    again = next(ask for ask in core.take().asks if isinstance(ask.request, KeyWriteRequest))
+    again = next(ask for ask in core.take().requests if isinstance(ask.request, KeyWriteRequest))
     core.receive(
         RingResponseReceived(again.token, ReplicaResponse(ReplicaCode.NEWER_SLOT, newer, 1)), 0.1
     )

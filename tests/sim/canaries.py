@@ -312,7 +312,7 @@ CANARIES = (
         name="settles-before-copies-are-whole",
         breaks="A slot settles before its new owners have complete copies.",
         module="microos.ring.planner",
-        text="if is_awaited or have < wanted(len(row)):",
+        text="if is_awaited or have < quorum_size(len(replica_set)):",
         replacement="if False:",
         scenario="moving",
         dies=KV_BREACH,
@@ -322,7 +322,7 @@ CANARIES = (
         name="fills-a-copy-from-one-source",
         breaks="A new copy counts as complete after reading from one source instead of a quorum.",
         module="microos.ring.anti_entropy",
-        text="needed = min(sources_needed(len(current)), len(living))",
+        text="needed = min(sources_needed(len(current)), len(live))",
         replacement="needed = 1",
         scenario="bridged",
         dies=KV_BREACH,
@@ -332,7 +332,7 @@ CANARIES = (
         name="stays-on-the-old-chain",
         breaks="An operation is not repeated when the owners of its slot have changed.",
         module="microos.ring.operation",
-        text="elif code & Code.NEWER_SLOT:",
+        text="elif code & ReplicaCode.NEWER_SLOT:",
         replacement="elif code & 1024:",
         scenario="moving",
         dies=KV_BREACH,
@@ -365,8 +365,8 @@ CANARIES = (
         text="                write.needed -= 1\n",
         replacement=(
             "                write.needed -= 1\n"
-            "                if codes[index] & Code.NEWER_VERSION:\n"
-            "                    write.entry = NO_VERSION + write.entry[VERSION:]\n"
+            "                if codes[index] & ReplicaCode.NEWER_VERSION:\n"
+            "                    write.entry = NO_VERSION + write.entry[VERSION_SIZE:]\n"
             "                    self._give_up(number, write)\n"
             "                    continue\n"
         ),
@@ -380,10 +380,10 @@ CANARIES = (
         module="microos.ring.replica",
         text=(
             "        if promised > ballot:\n"
-            "            return self._answer(Code.REFUSED, now, promised=promised)\n"
-            "        kept"
+            "            return self._respond(ReplicaCode.REJECTED, now, promised=promised)\n"
+            "        stored"
         ),
-        replacement="        kept",
+        replacement="        stored",
         scenario="contended",
         dies=KV_BREACH,
         seeds=first(0, 30),
@@ -402,8 +402,8 @@ CANARIES = (
         name="renews-a-value-under-another-version",
         breaks="A value that is written again under a new ballot also gets a new version.",
         module="microos.ring.entry",
-        text="else entry[:VERSION] + entry[HEAD:]\n    return ballot",
-        replacement="else ballot + entry[HEAD:]\n    return ballot",
+        text="else entry[:VERSION_SIZE] + entry[HEADER_SIZE:]",
+        replacement="else ballot + entry[HEADER_SIZE:]",
         scenario="moving",
         dies=("safety kv.version", "safety kv.provenance"),
         seeds=first(0, 30),
@@ -432,8 +432,8 @@ CANARIES = (
         name="reads-current-alone",
         breaks="A read of a joint slot asks the current owners only, not the next ones.",
         module="microos.ring.get",
-        text="        up = self._start_votes(chain)\n",
-        replacement="        up = self._start_votes(chain[:1])\n",
+        text="        up = self._start_votes(replica_sets)\n",
+        replacement="        up = self._start_votes(replica_sets[:1])\n",
         scenario="emptied",
         dies=KV_BREACH,
         seeds=first(2, 30),
@@ -442,9 +442,9 @@ CANARIES = (
         name="delete-leaves-no-trace",
         breaks="A delete removes the value without leaving a tombstone.",
         module="microos.ring.store",
-        text="            self._uncharge(slot, name, kept)\n        entries[name] = entry\n",
+        text="            self._uncharge(slot, name, stored)\n        entries[name] = entry\n",
         replacement=(
-            "            self._uncharge(slot, name, kept)\n"
+            "            self._uncharge(slot, name, stored)\n"
             "            if is_tombstone(entry):\n"
             "                del entries[name]\n"
             "                return True\n"
@@ -468,7 +468,7 @@ CANARIES = (
         name="forgets-a-delete-that-an-owner-has-not-heard-of",
         breaks="Tombstones are purged before every owner has confirmed them.",
         module="microos.ring.slot_transfer",
-        text="self._failed |= not isinstance(answer, Answer) or answer.code != 0",
+        text="self._failed |= not isinstance(response, ReplicaResponse) or response.code != 0",
         replacement="self._failed |= False",
         scenario="purged",
         dies=KV_BREACH,
@@ -478,7 +478,7 @@ CANARIES = (
         name="keeps-a-value-older-than-a-purged-delete",
         breaks="A late write restores a key whose tombstone has been purged.",
         module="microos.ring.replica",
-        text="return version_of(entry) <= self.store.floor(slot) and not is_tombstone(entry)",
+        text="return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)",
         replacement="return False",
         scenario="belated",
         dies=KV_BREACH,
@@ -488,8 +488,8 @@ CANARIES = (
         name="shows-the-all-clear-during-a-fill",
         breaks="Every owner that is alive counts as having complete copies.",
         module="microos.ring.ring",
-        text="if whole.get(owner, 0) < self.number:",
-        replacement="if owner not in whole:",
+        text="if in_sync.get(owner, 0) < self.number:",
+        replacement="if owner not in in_sync:",
         scenario="moving",
         dies=("safety kv.all_clear",),
         seeds=first(9, 10),
@@ -736,8 +736,8 @@ CANARIES = (
         name="evicts-a-value-without-a-trace",
         breaks="An evicted value leaves no tombstone, so an older copy takes its place.",
         module="microos.ring.store",
-        text="self.apply(its_slot, oldest, ended(self._slots[its_slot][oldest]))",
-        replacement="self.forget(its_slot, oldest)",
+        text="self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))",
+        replacement="self.forget(oldest_slot, oldest)",
         scenario="evicted",
         dies=("safety kv.evicted",),
         seeds=(0,),

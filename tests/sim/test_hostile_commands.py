@@ -104,7 +104,9 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
             "ProposeRingEpoch.members": one_of(members, members[:2], ()),
             "ProposeRingEpoch.number": lambda: ring.state.number + 1,
             "ProposeRingEpoch.digest": lambda: digest(members[: rng.choice([2, 3])], 3),
-            "ProposeRingEpoch.gone": one_of((), (), (ReplicaOwner(NodeId("d"), BootId(1)),)),
+            "ProposeRingEpoch.decommissioned": one_of(
+                (), (), (ReplicaOwner(NodeId("d"), BootId(1)),)
+            ),
             "owners": one_of((), (members[0].owner,), (ReplicaOwner(NodeId("d"), BootId(2)),)),
             "slots": lambda: rng.randbytes(rng.choice([0, 128, 128, 5])),
             "seen": lambda: ring.state.revision,

@@ -90,7 +90,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     first = Counter(row[0] for chain in ring.replica_sets for row in chain[:1])
     proofs = {
         owner: proof.name.lower()
-        for owner, proof in ring.gone.items()
+        for owner, proof in ring.decommissioned.items()
         if isinstance(proof, DecommissionReason)
     }
 
@@ -116,7 +116,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
         former=[
             FormerOwner(name(owner), len(held), proofs.get(owner, ""), owner.node_id)
             for owner, held in ring.holdings.items()
-            if owner not in members or owner in ring.gone
+            if owner not in members or owner in ring.decommissioned
         ],
         slots=[[list(map(name, row)) for row in chain] for chain in ring.replica_sets]
         if slots

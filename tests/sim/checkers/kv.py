@@ -114,7 +114,7 @@ class KvChecker:
         """Check `kv.settled_early`. Owners whose process has ended count as complete."""
         row, cores = self.state.current[slot], self._store_cores()
         partial = [
-            owner for owner in row if owner in cores and not cores[owner].replica.is_whole(slot)
+            owner for owner in row if owner in cores and not cores[owner].replica.is_in_sync(slot)
         ]
         if len(row) - len(partial) < quorum_size(len(row)):
             self._fail("settled_early", f"slot {slot}: the copies of {partial} are not complete")
@@ -322,7 +322,10 @@ class KvChecker:
                 if votes and (slot not in replica.synced or replica.ring.revision < revision):
                     return False
                 kept = replica.store.get(slot, name, 0)
-                if kept is None and version_to_int(replica.store.floor(slot)) >= operation.version:
+                if (
+                    kept is None
+                    and version_to_int(replica.store.gc_watermark(slot)) >= operation.version
+                ):
                     # The value was deleted before its write was acknowledged, and the tombstone
                     # has been purged.
                     return not self._may_be_gone(operation.key, operation.version, self._sim.now)

@@ -103,14 +103,16 @@ class StoreWorkload(StoreUsers):
             if operation.for_update:
                 return core.begin_update(slot, name, deadline=deadline, now=now)
             if operation.kind == "get":
-                return core.get(slot, name, one=operation.one, deadline=deadline, now=now)
+                return core.get(
+                    slot, name, consistency_one=operation.one, deadline=deadline, now=now
+                )
             if operation.condition is None:
                 return core.put(
                     slot,
                     name,
                     value,
-                    left=operation.ttl_ms,
-                    one=operation.one,
+                    ttl_ms=operation.ttl_ms,
+                    consistency_one=operation.one,
                     version=None,
                     deadline=deadline,
                     now=now,
@@ -120,7 +122,7 @@ class StoreWorkload(StoreUsers):
                 slot,
                 name,
                 value,
-                left=0,
+                ttl_ms=0,
                 condition=condition,
                 deadline=deadline,
                 now=now,
