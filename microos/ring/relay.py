@@ -68,7 +68,9 @@ class CoordinatorLinks:
 
     def retain(self, nodes: Container[NodeId]) -> None:
         """Forget all other nodes."""
-        self.responded_at = {node_id: at for node_id, at in self.responded_at.items() if node_id in nodes}
+        self.responded_at = {
+            node_id: at for node_id, at in self.responded_at.items() if node_id in nodes
+        }
         self.forwarder = {
             node_id: via for node_id, via in self.forwarder.items() if node_id in nodes
         }

@@ -93,7 +93,7 @@ class Harness:
 
     def put(self, value: bytes | None = b"v", *, clocks: bool = True, **how: Any) -> int:
         """Begin a write. Unless `clocks` is false, the owners answer with their clocks at once."""
-        options: dict[str, Any] = {"left": 0, "one": False, "version": None, **how}
+        options: dict[str, Any] = {"ttl_ms": 0, "consistency_one": False, "version": None, **how}
         deadline = self.now + options.pop("timeout", 2.0)
         number = self.core.put(self.slot, NAME, value, deadline=deadline, now=self.now, **options)
         self.perform()

@@ -388,7 +388,7 @@ def test_write_at_an_owner_is_stored_here_and_ends_with_the_first_answer() -> No
 def test_write_elsewhere_needs_two_acknowledgements_or_one_at_level_one() -> None:
     harness = non_owner()
 
-    number, one = harness.put(), harness.put(one=True)
+    number, one = harness.put(), harness.put(consistency_one=True)
     assert len(harness.asks) == 6
     answer_write(harness, ReplicaCode.OK)
     assert harness.done == {}
@@ -402,7 +402,7 @@ def test_write_elsewhere_needs_two_acknowledgements_or_one_at_level_one() -> Non
 def test_write_at_level_one_at_an_owner_ends_at_once_and_is_sent_to_all() -> None:
     harness = owner_with()
 
-    number = harness.put(one=True)
+    number = harness.put(consistency_one=True)
 
     assert isinstance(harness.done[number], int)
     assert harness.asked == ["b", "c"]
@@ -524,7 +524,7 @@ def test_refused_write_falls_back_with_the_same_version(code: int) -> None:
 
 def test_write_falls_back_only_if_both_other_owners_fail() -> None:
     harness = owner_with()
-    harness.put(left=1000)
+    harness.put(ttl_ms=1000)
     first = harness.asks[0].request
     assert isinstance(first, MultiWriteRequest)
 
@@ -581,7 +581,7 @@ def test_write_sent_to_owners_that_are_gone_is_uncertain() -> None:
 
 def test_value_that_expires_before_a_retry_is_sent_as_a_tombstone() -> None:
     harness = owner_with()
-    harness.put(left=50)
+    harness.put(ttl_ms=50)
 
     harness.wait(0.3)
 

@@ -70,7 +70,7 @@ def test_write_goes_to_all_owners_and_is_done_at_two_of_three() -> None:
 def test_write_at_level_one_ends_with_this_nodes_copy_and_goes_to_all() -> None:
     harness = Harness()
 
-    number = harness.put(one=True)
+    number = harness.put(consistency_one=True)
 
     assert number in harness.done
     assert harness.asked == ["b", "c"]
@@ -154,7 +154,7 @@ def test_unacknowledged_write_is_uncertain_and_reports_its_version() -> None:
 def test_write_that_all_owners_refused_after_a_restart_had_no_effect() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
-    number = harness.put(one=True)
+    number = harness.put(consistency_one=True)
 
     for name in list(harness.asked):
         harness.answer(name, ReplicaCode.WRONG_BOOT)
@@ -198,7 +198,7 @@ def test_owner_without_an_answer_is_asked_again_while_it_is_up() -> None:
 
 def test_retry_has_a_shorter_time_to_live() -> None:
     harness = Harness()
-    harness.put(left=1000)
+    harness.put(ttl_ms=1000)
     first = harness.asks[0].request
     harness.silent("b")
     harness.wait(0.5)

@@ -52,8 +52,8 @@ def test_suspect_and_restarted_owners_do_not_count() -> None:
             for name in "ab"
         ]
         views.append(
-            RingMemberView(NodeId("c"), BootId(boot), Incarnation(1), state, 0.0, in_sync_epoch=1)
-        )  # type: ignore[arg-type]
+            RingMemberView(NodeId("c"), BootId(boot), Incarnation(1), state, 0.0, in_sync_epoch=1)  # type: ignore[arg-type]
+        )
         core.receive(LiveMembersChanged.from_views(views), 0.0)
         core.check()
         return core.under_replicated

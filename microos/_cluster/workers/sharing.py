@@ -220,7 +220,9 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         return False
     ring = member.ring.current()[1]
     owners = tuple(
-        each for each in ring.owners() if each.node_id == node_id and each not in ring.decommissioned
+        each
+        for each in ring.owners()
+        if each.node_id == node_id and each not in ring.decommissioned
     )
     if owners and state is None:  # After a full stop, gossip has never heard of the worker.
         with suppress(MicroosError):
