@@ -1,4 +1,4 @@
-"""Transient messages and durable events."""
+"""Pub/sub: transient messages, and durable events with consumer groups."""
 
 from typing import TYPE_CHECKING
 

@@ -1,9 +1,9 @@
-"""Chunks: consecutive events with an index, each about 1 MiB long.
+"""Chunks: indexed segments of the event log, each about 1 MiB in size.
 
-    log of events:  [chunk][chunk][chunk][open chunk]◀─ new events
+    event log:  [chunk][chunk][chunk][open chunk]◀─ new events
 
-Only the open chunk changes. The others are equal on all nodes and are kept in files
-(`event/_machine.py`), so a snapshot of the machine only names them.
+Only the open chunk is mutable. Closed chunks are identical on every node and live in their own
+files (`event/_machine.py`), so a snapshot of the state machine only has to refer to them.
 """
 
 from array import array
@@ -22,34 +22,34 @@ ALL_PARTITIONS = (1 << PARTITIONS) - 1
 
 
 class EventFilter(msgspec.Struct, frozen=True, array_like=True):
-    """Selects events."""
+    """The criteria that an event must meet to be returned by a read or a search."""
 
     patterns: tuple[str, ...] = ("**",)
-    """Of topics."""
+    """Topic patterns, at least one of which must match."""
     partitions: int = ALL_PARTITIONS
-    """As bits."""
+    """A bit mask of the partitions to include."""
     key: str = ""
-    """Empty: all. The same for `origin`."""
+    """An empty `key` or `origin` matches every event."""
     origin: str = ""
     since: float = 0.0
     until: float = inf
-    """Times of publishing [s since 1970]."""
+    """`since` and `until` bound the publication time, in Unix time."""
     metadata: dict[str, str] = {}
-    """Values that the event must have."""
+    """Metadata entries that the event must contain."""
     platform_after: int = 0
-    """Events of platform topics are selected only after this position."""
+    """Events on platform topics match only after this position."""
 
     def selects_topic(self, topic: str) -> bool:
-        """Return whether the topic is selected."""
+        """Return whether any of the patterns matches `topic`."""
         return any(topic_matches(pattern, topic) for pattern in self.patterns)
 
     @property
     def needs_record(self) -> bool:
-        """Whether the index of a chunk is not enough to select events."""
+        """Whether matching requires decoding each record, because the chunk index isn't enough."""
         return bool(self.key or self.origin or self.metadata or self.since > 0 or self.until < inf)
 
     def selects_record(self, record: EventRecord) -> bool:
-        """Return whether an event is selected. Its topic and partition are."""
+        """Return whether a record matches. The caller has checked its topic and partition."""
         return (
             self.key in ("", record.key)
             and self.origin in ("", record.origin)
@@ -70,16 +70,16 @@ _decode: Decoder[_ChunkFile] = Decoder(_ChunkFile)
 
 
 class EventChunk:
-    """Some consecutive events."""
+    """A run of consecutive events, indexed by position, topic and key hash."""
 
     def __init__(self) -> None:
         self.topics: dict[str, int] = {}
-        """The number of each topic in this chunk."""
+        """Maps each topic to its number within this chunk."""
         self.size = 0
-        """Bytes of all records."""
+        """The total size of the records in bytes."""
         self._positions = array("Q")
         self._numbers = array("H")
-        """Of the topics, by event."""
+        """The topic number of each event."""
         self._keys = array("I")
         self._records: list[bytes] = []
 
@@ -88,11 +88,10 @@ class EventChunk:
 
     @property
     def bounds(self) -> tuple[int, int]:
-        """The positions of the first and last event. There must be one."""
+        """The positions of the first and last events. The chunk must not be empty."""
         return self._positions[0], self._positions[-1]
 
     def add(self, topic: str, found: StoredEvent) -> None:
-        """Append an event."""
         self._positions.append(found.position)
         self._numbers.append(self.topics.setdefault(topic, len(self.topics)))
         self._keys.append(found.key)
@@ -102,15 +101,14 @@ class EventChunk:
     def indexes(self, after: int, *, reverse: bool = False) -> range:
         """Return the indexes of the events after a position.
 
-        Args:
-            reverse: Return those of the events before the position, the newest first.
+        With `reverse`, return the indexes of the events before it instead, newest first.
         """
         if reverse:
             return range(bisect_left(self._positions, after) - 1, -1, -1)
         return range(bisect_right(self._positions, after), len(self._records))
 
     def select(self, selection: EventFilter, indexes: range) -> Iterator[StoredEvent]:
-        """Yield the selected events among those with these indexes."""
+        """Yield the events at `indexes` that match the filter."""
         wanted = [selection.selects_topic(topic) for topic in self.topics]
         if not any(wanted) or not selection.partitions:
             return
@@ -133,7 +131,7 @@ class EventChunk:
                 yield StoredEvent(self._positions[i], keys[i], self._records[i])
 
     def encode(self) -> bytes:
-        """Return the chunk as a file. Equal chunks give equal bytes."""
+        """Return the contents of the chunk's file. The encoding is deterministic."""
         return encode(
             _ChunkFile(
                 tuple(self.topics),
@@ -146,10 +144,10 @@ class EventChunk:
 
 
 def decode_chunk(data: bytes) -> EventChunk:
-    """Return the chunk in a file.
+    """Decode the contents of a chunk file.
 
     Raises:
-        RemoteProtocolError: The bytes are not a chunk.
+        RemoteProtocolError: If `data` is not a valid chunk.
     """
     file = _decode(data)
     chunk = EventChunk()

@@ -1,8 +1,8 @@
-"""The closed chunks that this node holds: in files, or in memory without a data directory.
+"""This node's replicas of closed chunks, on disk or, without a data directory, in memory.
 
-A chunk that closes on this node stays in memory until the next snapshot, because the Raft log can
-restore it until then. Its file is written before that snapshot, which only names it. A node
-without a data directory holds the newest `limits.EVENTS_IN_MEMORY` bytes.
+A chunk that closes on this node stays in memory until the next snapshot, because until then it
+can be rebuilt from the Raft log. Its file is written before that snapshot, which only refers to
+it. A node without a data directory holds the newest `limits.EVENTS_IN_MEMORY` bytes.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ class ChunkStore:
         self._files: set[str] = set()
         """The chunk files that exist and aren't known to be damaged."""
         self._needed: set[str] | None = None
-        """The files that the last snapshot names; None before the first snapshot."""
+        """The files that the last snapshot refers to, or None before the first snapshot."""
         self._writing = trio.Lock()
         """Keeps two writers from sharing a temporary file, and a cleanup from deleting it."""
         self.on_damage: Callable[[], None] = lambda: None
         """Called when a file turns out to be unreadable."""
 
     async def open(self) -> None:
-        """List the existing files.
+        """List the existing chunk files.
 
         Raises:
-            StorageError: The data directory can't be read.
+            StorageError: If the data directory can't be read.
         """
         if self._machine.keeps_files:
             async with self._writing:
@@ -78,10 +78,10 @@ class ChunkStore:
         return None
 
     async def add(self, closed: ClosedChunk, data: bytes) -> None:
-        """Store a chunk that another node has sent.
+        """Store a chunk that was fetched from another node.
 
         Raises:
-            StorageError: The file can't be written.
+            StorageError: If the file can't be written.
         """
         if self._machine.keeps_files:
             await self._write(closed.file, data)
@@ -92,7 +92,7 @@ class ChunkStore:
         """Write the chunks that exist only in memory.
 
         Raises:
-            StorageError: A file can't be written.
+            StorageError: If a file can't be written.
         """
         needed = self._current()
         for file, data in self._machine.unsaved().items():
@@ -101,17 +101,18 @@ class ChunkStore:
             self._machine.saved(file)
 
     async def save(self) -> None:
-        """Write the files that the next snapshot names, and delete those that no snapshot needs.
+        """Write the files that the next snapshot refers to, and delete unreferenced ones.
 
         Raises:
-            StorageError, OSError: The snapshot can't be written yet.
+            StorageError, OSError: If that fails, in which case the snapshot must not be written
+                yet.
         """
         needed = self._current()
         try:
             await self.flush()
         except StorageError:
-            # Make room for the next attempt. The last snapshot may name other files, but the log
-            # that follows it removes their events.
+            # Make room for the next attempt. The last snapshot may refer to the deleted files, but
+            # replaying the log after it removes their events anyway.
             await self.remove_old()
             raise
         if self._needed is not None:  # The last snapshot is valid until the next one is written.
@@ -119,7 +120,7 @@ class ChunkStore:
         self._needed = needed
 
     async def remove_old(self, kept: frozenset[str] = frozenset()) -> None:
-        """Delete all chunk files except `kept` and those that the current state names."""
+        """Delete every chunk file that is neither in `kept` nor part of the current state."""
         async with self._writing:
             with wrap_os_errors("old events"):
                 for name in await self._disk.names():

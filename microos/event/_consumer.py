@@ -1,24 +1,24 @@
-"""The core of one member of a group: which events its handler gets, in which order, how often.
+"""The sans-I/O core of a consumer: delivery order, redelivery and dead-lettering.
 
     events of its partitions ─▶ one queue per key ─▶ ready ─▶ running ─▶ handled
                                                        ▲         │ raised
                                                        └─ 1, 2, 4 … 60 s ─┴─▶ dead letter
 
-It has no clock and no I/O. `event/_subscriber.py` reads the events, runs the handler and reports
-the progress to the replicated `event/_group_machine.py`.
+`event/_subscriber.py` drives the core: it reads the events, runs the handler and commits the
+offsets to the replicated `event/_group_machine.py`.
 
-An attempt is normally reported some time after it has started, so an event that kills the process
+An attempt is normally committed some time after it has started, so an event that kills the process
 would never be noticed. Crashes therefore escalate in steps, each of which costs more throughput:
 
-1. After a crash, the next events of the partition are *announced*: reported as in flight before
+1. After a crash, the next events of the partition are *announced*: committed as in flight before
    they start. So is every event that is known to have been in flight during a crash.
-2. An event that was in flight during two crashes is a *suspect*. Suspects run alone, the one with
-   the fewest attempts first.
+2. An event that was in flight during two crashes is a *suspect*. Suspects run alone, starting with
+   the one that has the fewest attempts.
 3. Only a crash during which an event ran alone can make it a dead letter, so a poison event never
-   takes its neighbors along.
+   takes its neighbors with it.
 
-If an event has to be handled again, the later ones of its key are removed from memory. They are
-read again once it is handled. So a key whose events all fail does not hold up the other keys.
+While an event awaits redelivery, the later events with its key are evicted from memory, to be read
+again once it has been handled. This keeps a failing key from blocking all the others.
 """
 
 from __future__ import annotations
@@ -49,40 +49,43 @@ from microos.event._topic import DEAD_LETTER_SUFFIX
 REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
 IDLE_COMMIT_PERIOD = 100
-"""One in so many reports includes the partitions without new events. Otherwise their next owner
-would read the log from their last event on, and so would `microos event groups`."""
+"""Every this many commits, the offsets of idle partitions are included too. Otherwise their next
+owner, and `microos event groups`, would have to scan the log from their last event onward.
+"""
 
 SUSPECT_CRASHES = 2
 """An event runs alone once it has been in flight during this many crashes."""
 
 DOUBTFUL_EVENTS = 1024
 """After a crash, this many events of a partition are in doubt: the previous owner may have started
-them since its last report. If a poison event lies beyond them, the next crash is closer to it."""
+them since its last commit. If a poison event lies beyond them, the next crash is closer to it.
+"""
 
 ANNOUNCED_EVENTS = 16
-"""How many of those are announced after a single crash; after a second one, all are. Announcing
-costs a key one commit per event, which is too slow for a whole backlog."""
+"""How many of the doubtful events are announced after one crash; after a second, all are.
+Announcing costs a key one commit per event, which is too slow for a whole backlog.
+"""
 
 NOT_STARTED_DELAY = 1.0
 """Seconds before an event that never reached its handler is delivered again."""
 
 
 class EventDelivery(msgspec.Struct, frozen=True):
-    """An event to handle now."""
+    """An instruction to run the handler on an event."""
 
     found: StoredEvent
     attempt: int
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
-    """An event that will not be handled again."""
+    """An event that the group has given up on."""
 
     found: StoredEvent
     attempts: int
     why: str
 
     def record(self, group: str) -> EventRecord:
-        """Return the event to publish in its place."""
+        """Return the record to publish on the dead letter topic."""
         record = decode_record(self.found.record)
         metadata = {
             **record.metadata,
@@ -102,17 +105,17 @@ class DeadLetter(msgspec.Struct, frozen=True):
 class _PendingEvent(msgspec.Struct, eq=False):
     found: StoredEvent
     attempts: int = 0
-    """That have begun."""
+    """The number of attempts that have started."""
     is_running: bool = False
     crashes: int = 0
     """See `UnackedEvent`."""
     is_doubtful: bool = False
-    """Whether an earlier owner may have begun it."""
+    """Whether a previous owner may have started it."""
     needs_announcing: bool = False
     is_announced: bool = False
-    """Whether its next attempt was reported before it begins."""
+    """Whether its next attempt has been announced."""
     due: float = -inf
-    """When it may begin again [s]."""
+    """The earliest time of its redelivery, on the node's clock."""
     why: str = ""
     """Why the last attempt failed."""
 
@@ -124,39 +127,39 @@ class _PendingEvent(msgspec.Struct, eq=False):
 class _PartitionCursor(msgspec.Struct, eq=False):
     number: int
     position: int
-    """All events up to here were read, except those of `inherited` and `later`."""
+    """Every event up to here has been read, except those covered by `inherited` and `lagging`."""
     inherited: dict[int, UnackedEvent]
-    """Open events of the earlier owner that are not read again yet, by position."""
+    """The previous owner's unacknowledged events that haven't been read again yet, by position."""
     later: dict[int, int]
-    """Keys that are behind. Only their events up to this position were read."""
+    """Maps each key that lags behind `position` to the position up to which it has been read."""
     doubtful: int
-    """Events up to here may have been begun by the earlier owner."""
+    """The previous owner may have started the events up to this position."""
     crashes: int
     """See `PartitionProgress`."""
     doubted: int = 0
     """How many doubtful events have been read."""
     open: dict[int, _PendingEvent] = {}
-    """By position."""
+    """The events that have been read but not yet handled, by position."""
     running: int = 0
     is_read: bool = False
-    """Whether the current read brings its next events. If not, it waits for another one."""
+    """Whether the current read covers this partition. If not, it waits for a later read."""
     again: set[int] = set()
-    """Keys in `later` whose next events the current read brings."""
+    """The keys in `lagging` that the current read covers."""
     leaves: bool = False
-    """It is given back as soon as nothing is running."""
+    """Whether the partition is to be released as soon as nothing is running."""
     has_progress: bool = False
-    """Its progress is not reported yet."""
+    """Whether there is uncommitted progress."""
 
 
 class ConsumerCore:
-    """The events that one member of a group handles.
+    """Schedules the events of one consumer in a group.
 
     Args:
-        attempts: After so many an event becomes a dead letter.
+        attempts: The number of attempts after which an event becomes a dead letter.
         ordered: Whether an event waits for earlier ones with the same key.
-        parallel: Most events that are handled at once.
-        may_isolate: Returns whether a suspect may start. Those of other groups in the same process
-            must not run beside it, or both would be blamed for a crash.
+        parallel: The maximum number of events that are handled concurrently.
+        may_isolate: Returns whether a suspect may start. Suspects of other groups in the same
+            process must not run alongside it, or both would be blamed for a crash.
     """
 
     def __init__(
@@ -173,29 +176,31 @@ class ConsumerCore:
         self._may_isolate = may_isolate
         self._partitions: dict[int, _PartitionCursor] = {}
         self._lacks_read = False
-        """Whether the current read leaves out a partition."""
+        """Whether the current read omits a partition."""
         self._revoked: dict[int, _PartitionCursor] = {}
-        """Those among them that are given back as soon as nothing is running."""
+        """The subset of `_partitions` that is released as soon as nothing is running."""
         self._queues: dict[int, deque[_PendingEvent]] = {}
-        """Open events by key. Only the first of each may run."""
+        """The pending events by key. Only the head of each queue may run."""
         self._ready: deque[_PendingEvent] = deque()
         self._doubtful: deque[_PendingEvent] = deque()
-        """Events to announce."""
+        """The events that are waiting to be announced."""
         self._suspects: list[tuple[int, int, _PendingEvent]] = []
-        """The same, as a heap of (attempts, position, event)."""
+        """The suspects that are waiting to be announced, as a heap of (attempts, position,
+        event).
+        """
         self._delayed: list[tuple[float, int, _PendingEvent]] = []
-        """A heap of (due, position, event)."""
+        """The events that await redelivery, as a heap of (due, position, event)."""
         self._announced: list[_PendingEvent] = []
-        """They begin as soon as the last report is in the log."""
+        """The events that can start as soon as the commit in flight has been applied."""
         self._next: list[_PendingEvent] = []
-        """Announced events that may begin now."""
+        """The announced events that can start now."""
         self._dead: list[_PendingEvent] = []
         self._given: frozenset[int] = frozenset()
-        """Partitions that the last report gives back. It is not in the log yet."""
+        """The partitions that the commit in flight releases."""
         self._reports = 0
         self._running = 0
         self._suspect: _PendingEvent | None = None
-        """It is announced or running. No other event may begin."""
+        """The suspect that is announced or running. While it is set, no other event may start."""
         self._bytes = 0
         self.is_leaving = False
         """Whether the node is stopping (see `leave`)."""
@@ -203,10 +208,10 @@ class ConsumerCore:
     # Partitions.
 
     def assign(self, progress: PartitionProgress, end: int) -> None:
-        """Begin to handle a partition where its earlier owner has stopped.
+        """Take over a partition, resuming from its committed progress.
 
         Args:
-            end: The position of the newest event now.
+            end: The position of the newest event in the log.
         """
         self._lacks_read = True
         inherited = {event.position: event for event in progress.open}
@@ -221,15 +226,15 @@ class ConsumerCore:
         )
 
     def revoke(self, partition: int) -> None:
-        """Begin no further events of a partition, and then give it back."""
+        """Start no more events from a partition, and release it once it is idle."""
         if partition in self._partitions:
             self._revoked[partition] = self._partitions[partition]
             self._revoked[partition].leaves = True
 
     def leave(self) -> None:
-        """Give back all partitions, and report the running attempts as if they hadn't begun.
+        """Revoke all partitions, and commit the running attempts as if they hadn't started.
 
-        They then don't count if the process is killed, or if they outlast its grace period.
+        That way they don't count if the process is killed or they outlast its grace period.
         """
         if not self.is_leaving:
             self.is_leaving = True
@@ -239,18 +244,18 @@ class ConsumerCore:
 
     @property
     def partitions(self) -> frozenset[int]:
-        """The partitions that this member has, and those that it has not given back for certain."""
+        """The assigned partitions, including those whose release hasn't been committed yet."""
         return frozenset(self._partitions) | self._given
 
     # Reading.
 
     def next_read(self) -> tuple[int, int] | None:
-        """Return (the position to read after, the partitions to read as bits), if there is room."""
+        """Return the position to read after and a partition bit mask, or None if all are full."""
         after, partitions = inf, 0
         self._lacks_read = False
         has_room = self._bytes < limits.EVENTS_PENDING_BYTES
-        for each in self._partitions.values():  # There are 64, and this is done for each event.
-            # `read_until` does not apply to partitions that are not read.
+        for each in self._partitions.values():  # Hot path: 64 iterations for every event.
+            # `read_until` only advances the partitions that are marked here.
             each.is_read = (has_room and not each.open and not each.leaves) or self._can_read(each)
             if not each.is_read:
                 self._lacks_read = True
@@ -268,13 +273,13 @@ class ConsumerCore:
 
     @property
     def waits_for_read(self) -> bool:
-        """Whether a partition needs events that the current read does not bring."""
+        """Whether a partition needs events that the current read doesn't cover."""
         return self._lacks_read and any(
             not each.is_read and self._can_read(each) for each in self._partitions.values()
         )
 
     def _can_read(self, partition: _PartitionCursor) -> bool:
-        # One that had no room is read again once there is room for many events.
+        # Hysteresis: a partition that filled up isn't read again until it is half empty.
         most = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
         return (
             not partition.leaves
@@ -283,7 +288,7 @@ class ConsumerCore:
         )
 
     def _room(self, key: int) -> int:
-        """Return how many further events of a key may be in memory."""
+        """Return how many more events with this key may be held in memory."""
         queue = self._queues.get(key) if self._ordered else None
         if queue is None:
             return limits.EVENTS_PENDING_PER_KEY
@@ -291,19 +296,19 @@ class ConsumerCore:
         return 0 if has_failed else limits.EVENTS_PENDING_PER_KEY - len(queue)
 
     def _needs_more(self, key: int) -> bool:
-        """Return whether it is time to read the next events of a key that is behind."""
-        # Each time, the events of other keys are read again, too. So it is not done for a few.
+        """Return whether a lagging key has drained enough to read more of its events."""
+        # Catching up rereads the events of other keys too, so it isn't worth doing for a few.
         return self._room(key) >= limits.EVENTS_PENDING_PER_KEY // 2
 
     def offer(self, found: StoredEvent) -> None:
-        """Add the next event that was read."""
+        """Accept the next event of the current read."""
         partition = self._partitions.get(found.key % PARTITIONS)
         if partition is None or not partition.is_read:
             return
         is_behind = found.key in partition.later
         is_new = found.position > partition.later.get(found.key, partition.position)
         if is_new and is_behind and found.key not in partition.again:
-            return  # Earlier events of the key must be read first.
+            return  # Earlier events with this key must be read first.
         if not is_new and found.position not in partition.inherited:
             return
         if not self._can_read(partition):
@@ -328,7 +333,7 @@ class ConsumerCore:
             self._enter(event)
 
     def _open(self, partition: _PartitionCursor, found: StoredEvent) -> _PendingEvent:
-        """Return the state of an event that was read, including what earlier owners reported."""
+        """Build the state of a newly read event, including what previous owners committed."""
         event = _PendingEvent(found, is_doubtful=found.position <= partition.doubtful)
         if event.is_doubtful:
             partition.doubted += 1
@@ -341,7 +346,7 @@ class ConsumerCore:
             event.crashes = known.crashes + known.is_running
             event.needs_announcing |= event.crashes > 0
             if event.crashes > SUSPECT_CRASHES:
-                # It crashed alone, which shows that it had reached its handler the other times too.
+                # It crashed alone, which shows that it also reached its handler the other times.
                 event.attempts = max(event.attempts, event.crashes)
             event.why = (
                 "its handler ended the process each time"
@@ -351,8 +356,8 @@ class ConsumerCore:
         return event
 
     def read_until(self, position: int) -> None:
-        """Note that all events up to a position were offered."""
-        for each in self._partitions.values():  # There are 64, and this is done for each event.
+        """Record that every event up to `position` has been offered."""
+        for each in self._partitions.values():  # Hot path: 64 iterations for every event.
             if each.is_read and not each.leaves:
                 if each.later or each.inherited:
                     self._advance(each, position)
@@ -360,7 +365,7 @@ class ConsumerCore:
                     each.position = position
 
     def _advance(self, partition: _PartitionCursor, position: int) -> None:
-        """Note that all events of a partition up to a position were offered."""
+        """Record that every event of `partition` up to `position` has been offered."""
         partition.position = max(partition.position, position)
         for key in [key for key in partition.later if key in partition.again]:
             partition.later[key] = max(partition.later[key], position)
@@ -369,14 +374,14 @@ class ConsumerCore:
                 partition.has_progress = True
         partition.again = set()
         for gone in [each for each in partition.inherited if each <= position]:
-            del partition.inherited[gone]  # It was removed from the log, or is read again later.
+            del partition.inherited[gone]  # It has expired, or will be read again later.
             partition.has_progress = True
 
     def _queue_of(self, found: StoredEvent) -> int:
         return found.key if self._ordered else found.position
 
     def _enter(self, event: _PendingEvent) -> None:
-        """Let an event begin as soon as it may."""
+        """Put an event into the queue that matches its state."""
         position = event.found.position
         may_be_innocent = 0 < event.crashes <= SUSPECT_CRASHES
         if event.attempts >= self._attempts and not may_be_innocent:
@@ -394,11 +399,11 @@ class ConsumerCore:
 
     @property
     def deadline(self) -> float:
-        """When the next delayed event is due [s]."""
+        """When the next redelivery is due, on the node's clock."""
         return self._delayed[0][0] if self._delayed else inf
 
     def take(self, now: float) -> list[EventDelivery | DeadLetter]:
-        """Return what is to be done now. Report the end of each with `handled` or `failed`."""
+        """Return the work to start now. Report each outcome with `handled` or `failed`."""
         while self._delayed and self._delayed[0][0] <= now:
             event = heappop(self._delayed)[2]
             event.due = -inf
@@ -413,7 +418,7 @@ class ConsumerCore:
         begins, self._next = self._next, []
         for event in begins:
             self._deliver(event, taken)
-        # Leave room for the events to announce, or a backlog would starve them.
+        # Leave slots for the events to announce, or a backlog would starve them.
         while self._ready and self._places > len(self._doubtful):
             self._deliver(self._ready.popleft(), taken)
         return taken
@@ -425,7 +430,7 @@ class ConsumerCore:
 
     @property
     def _places(self) -> int:
-        """How many further events may begin now."""
+        """How many more events may start now."""
         if self._suspects or self._suspect is not None:
             return 0
         return self._parallel - self._running - len(self._announced) - len(self._next)
@@ -438,7 +443,7 @@ class ConsumerCore:
             self._suspect = None
 
     def _begin(self, event: _PendingEvent) -> bool:
-        """Mark an event as running, unless its partition is given back."""
+        """Mark an event as running, or return False if its partition has been revoked."""
         partition = self._partitions.get(event.found.key % PARTITIONS)
         if partition is None or partition.leaves:
             return False
@@ -449,7 +454,7 @@ class ConsumerCore:
         return True
 
     def handled(self, found: StoredEvent) -> None:
-        """Note that an event is handled, or stored as a dead letter."""
+        """Acknowledge an event that was handled or stored as a dead letter."""
         partition, event = self._ended(found)
         del partition.open[found.position]
         self._bytes -= len(found.record)
@@ -466,10 +471,11 @@ class ConsumerCore:
             self._lacks_read = True
 
     def failed(self, found: StoredEvent, why: str, now: float, *, for_good: bool = False) -> None:
-        """Note that the handler of an event has raised.
+        """Record that the handler failed, and schedule a redelivery or a dead letter.
 
         Args:
-            for_good: Further attempts would fail as well.
+            permanent: Whether retrying is pointless, so that the event is dead-lettered
+                immediately.
         """
         partition, event = self._ended(found)
         event.why = why
@@ -484,14 +490,14 @@ class ConsumerCore:
         self._enter(event)
 
     def not_started(self, found: StoredEvent, now: float) -> None:
-        """Deliver an event again without using an attempt: it never ran, or was interrupted."""
+        """Redeliver an event without using up an attempt: it never ran, or was interrupted."""
         _, event = self._ended(found)
         event.attempts -= 1
         event.due = now + NOT_STARTED_DELAY
         self._enter(event)
 
     def _remove_later(self, partition: _PartitionCursor, queue: deque[_PendingEvent]) -> None:
-        """Remove all events of a key but the first from memory, until that one is handled."""
+        """Evict all but the first event of a key from memory, until that one has been handled."""
         first = queue[0].found
         while len(queue) > 1:
             found = queue.pop().found
@@ -511,16 +517,16 @@ class ConsumerCore:
         self._running -= 1
         return partition, event
 
-    # Reporting.
+    # Committing.
 
     @property
     def has_progress(self) -> bool:
-        """Whether there is progress to report."""
+        """Whether there is anything to commit."""
         return any(each.has_progress for each in self._partitions.values()) or self.is_urgent
 
     @property
     def is_urgent(self) -> bool:
-        """Whether events or other members wait for the report."""
+        """Whether announced events or other consumers are waiting for the next commit."""
         return self._can_announce or any(not each.running for each in self._revoked.values())
 
     @property
@@ -530,10 +536,10 @@ class ConsumerCore:
         return bool(self._doubtful) and self._places > 0
 
     def report(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
-        """Return the progress since the last call. Call `reported` once it is in the log.
+        """Return the progress since the last call. Call `committed` once it is in the Raft log.
 
         Args:
-            queued: Positions of the deliveries that haven't reached their handler yet.
+            queued: The positions of the deliveries that haven't reached their handler yet.
         """
         if self._suspects and self._can_announce:
             self._suspect = heappop(self._suspects)[2]
@@ -547,7 +553,7 @@ class ConsumerCore:
             gives = each.leaves and not each.running
             if each.has_progress or gives or includes_idle:
                 progress.append(self._progress(each, queued, gives=gives))
-                # Queued events can start at any moment, so they are reported again.
+                # Queued events can start at any moment, so the next commit includes them again.
                 each.has_progress = any(position in each.open for position in queued)
             if gives:
                 self._drop(each)
@@ -572,7 +578,7 @@ class ConsumerCore:
             elif not event.is_suspect:
                 attempts -= position in queued
             elif is_in_flight and not event.is_running:
-                attempts += 1  # If it kills the process, there will be no further report.
+                attempts += 1  # If it kills the process, there won't be another commit.
             events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
         is_doubtful = (
             min((partition.position, *partition.later.values())) < partition.doubtful
@@ -589,13 +595,13 @@ class ConsumerCore:
         )
 
     def reported(self) -> None:
-        """Note that the last report is in the log."""
+        """Record that the last commit is in the Raft log."""
         self._given = frozenset()
         self._next += self._announced
         self._announced = []
 
     def _drop(self, partition: _PartitionCursor) -> None:
-        """Forget a partition that has another owner now."""
+        """Discard all state of a partition that is being released."""
         del self._partitions[partition.number], self._revoked[partition.number]
         for event in partition.open.values():
             self._bytes -= len(event.found.record)

@@ -1,10 +1,9 @@
-"""Durable events, as programs publish and read them: `node.event`.
+"""The public API for durable events: `node.event`.
 
     await node.event.topic("order.placed", Order).publish(order, key=order.id)
 
-An event is first stored (`event/_log.py`). Then it goes to the subscribers of messages, at most
-once (`event/_transient.py`), and to the groups of durable subscribers, at least once
-(`event/_subscriber.py`).
+An event is stored first (`event/_log.py`), and then delivered at most once to transient subscribers
+(`event/_transient.py`) and at least once to each consumer group (`event/_subscriber.py`).
 """
 
 from __future__ import annotations
@@ -58,43 +57,70 @@ from microos.event._transient import MessageBus, MessageFailed
 T = TypeVar("T")
 
 TIMEOUT = 5.0
-"""Default timeout of publishing [s]."""
+"""The default timeout for writes, in seconds."""
 
 RETRY_DELAY = 1.0
-"""Before a subscription repeats a failed request [s]."""
+"""Seconds before a subscription retries a failed read."""
 
 LAG_MAX = 10_000
-"""Maximum number of unhandled events that are counted per group."""
+"""Counting a group's lag means scanning the log, so it stops at this many events."""
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
-    """A group of durable subscribers."""
+    """The status of a consumer group, as returned by `Events.groups`.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.on("order.placed", group="mailer", durable=True)
+        ... async def confirm(order: str) -> None: ...
+        >>> await node.wait_ready()
+        >>> (group,) = await node.event.groups()
+        >>> group.name, group.patterns, len(group.consumers), group.lag
+        ('mailer', ('order.placed',), 1, 0)
+    """
 
     name: str
     patterns: tuple[str, ...]
     members: tuple[str, ...]
-    """The names of their nodes."""
+    """The node name of each consumer in the group."""
     behind: int
-    """Events that are not handled yet. At most 10 000 are counted."""
+    """The number of events that the group hasn't handled yet, capped at 10,000."""
     failing: int
-    """Events among them that will be handled again."""
+    """How many of those have failed at least once and are being retried."""
 
 
 class Events(Handle):
-    """The durable events of the cluster."""
+    """The cluster's durable event log, available as `node.event`.
+
+    Use `topic` to publish and subscribe. The other methods search the log and manage consumer
+    groups,
+    dead letters and retention. To consume events in a group, declare a handler with `Service.on`
+    and
+    `durable=True`.
+
+    Reads can be cancelled without side effects. If you cancel `retry`, `delete_group` or
+    `retention`,
+    the change may still take effect.
+
+    Example:
+        >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
+        'o-1'
+        >>> [(event.topic, event.value) for event in await node.event.search("order.*")]
+        [('order.placed', 995)]
+    """
 
     def __init__(self, kernel: Kernel, messages: MessageBus, *, name: str, origin: str) -> None:
-        """Called by microos only.
+        """Internal: use `node.event` instead.
 
         Args:
-            origin: The name of this node's service, or of the node.
+            origin: The name of this node's service, or of the node if it has none.
         """
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._messages = messages
         self._origin = origin
-        # Members always have the machine of the log, because their snapshots may contain its state.
+        # A member registers the event machine even with Redis, since snapshots may hold its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
         self._store = _open_store(kernel, self._log)
         self._groups_of_node = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
@@ -113,15 +139,15 @@ class Events(Handle):
     def topic(self, topic: str, type: Any = Any) -> Topic[Any]: ...
     @any_thread
     def topic(self, topic: str, type: Any = Any) -> Topic[Any]:
-        """Return a topic, to publish its events and to read them.
+        """Return a handle for publishing and subscribing to a topic. This does no I/O.
 
         Args:
-            topic: Words joined by dots, e.g. `order.placed`. For reading, `*` replaces one word and
-                `**` any number of words.
-            type: Of the values.
+            topic: A dot-separated name, such as `order.placed`. If you only subscribe, it can be a
+                pattern in which `*` matches one segment and `**` matches any number of segments.
+            type: The type of the event values. By default, any supported value is accepted.
 
         Raises:
-            ValueError: The topic is invalid.
+            ValueError: If `topic` is not a valid name or pattern.
         """
         check_patterns([topic])
         return Topic(self, topic, type)
@@ -129,26 +155,27 @@ class Events(Handle):
     # Publishing.
 
     def _require_write(self, topic: str) -> None:
-        """Raise an UnauthorizedError if this program may not publish to a topic."""
+        """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
         self._access.require("event.write", topic)
 
     async def _append(
         self, topic: str, records: Sequence[EventRecord], timeout: float
     ) -> list[str]:
-        """Store records in this order; return the ids of the events.
+        """Append records in order, and return their event ids.
 
         Args:
-            topic: For traces and metrics. The records can have several topics.
+            topic: The label for traces and metrics. The records themselves may have other topics.
 
         Raises:
-            MicroosError: As `EventStore.publish`; `UncertainError` if some of them are stored.
+            UncertainError: If a later batch fails after earlier ones were stored.
+            MicroosError: Any error of `EventStore.publish`.
         """
         ids: list[str] = []
         with self._kernel.telemetry.recorder.span(
             "publish", topic, durations=self._durations
         ) as span:
             packed = span._packed(0)
-            # A dead letter gets a new time, so that a search for the last minutes finds it.
+            # Dead letters get a new timestamp too, so that a search for recent events finds them.
             now = int(self._clock.wall() * 1e6)
             records = [msgspec.structs.replace(record, time=now, span=packed) for record in records]
             for part in in_batches(map(encode, records), lambda record: (record,)):
@@ -181,16 +208,16 @@ class Events(Handle):
         origin: str = "",
         codec: Codec[Any] = UNTYPED,
     ) -> EventRecord:
-        """Return the record of a new event. `store` sets its time.
+        """Validate and build the record for a new event. `_append` sets its timestamp.
 
         Args:
-            origin: Default: the service of this node, or its name.
-            codec: Encodes the value unless there is a content type.
+            origin: Defaults to the name of this node's service, or of the node.
+            codec: Encodes the value, unless a content type is given.
 
         Raises:
-            TypeError, ValueError, LimitError: An argument is invalid.
+            TypeError, ValueError, LimitError: If an argument is invalid.
         """
-        # Dead letters need a longer topic and further metadata.
+        # Stay below the record's limits, to leave room for the fields that a dead letter adds.
         for name, text in (("key", key), ("id", id), ("content_type", content_type)):
             require_str(name, text)
             if len(text) > limits.EVENT_STRING_LENGTH // 2:
@@ -231,18 +258,28 @@ class Events(Handle):
         return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
 
     async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
-        """Publish the dead letter of an event that a group could not handle."""
+        """Publish the dead letter for an event that `group` gave up on."""
         record = letter.record(group)
         await self._append(record.topic, [record], TIMEOUT)
 
     async def retry(self, topic: str, *, timeout: float = TIMEOUT) -> int:
-        """Publish the dead letters of a topic again; return how many there were.
+        """Republish the dead letters of a topic.
 
-        Only the group that has failed to handle an event gets it again. Each dead letter is
-        published again once.
+        Each event is redelivered only to the consumer group that failed to handle it. Dead letters
+        that
+        have already been retried are skipped.
 
         Args:
-            topic: With or without `.dlq`.
+            topic: The topic name, with or without the `.dlq` suffix.
+            timeout: Seconds to wait for each batch of events to be stored. Defaults to 5.
+
+        Returns:
+            The number of events that were republished.
+
+        Raises:
+            ValueError: If `topic` is invalid or contains a wildcard.
+            UnauthorizedError: If the caller isn't allowed to publish to the topic.
+            NoQuorumError, UncertainError, LimitError: As for `Topic.publish`.
         """
         check_topic(topic)
         topic = topic.removesuffix(DEAD_LETTER_SUFFIX)
@@ -267,13 +304,13 @@ class Events(Handle):
     # Reading.
 
     async def _read(self, after: int, selection: EventFilter) -> EventPage:
-        """Return the next events after a position, perhaps none."""
+        """Return the next page of events after a position, without waiting for new ones."""
         page = await self._store.read(after, selection, until=self._clock.now())
         self._report_missing(page, selection)
         return page
 
     def _readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
-        """Return the events that this program may read."""
+        """Filter out the events that the caller isn't allowed to read."""
         if not self._access.guards_data:
             return events
         return [
@@ -296,28 +333,41 @@ class Events(Handle):
         reverse: bool = False,
         timeout: float = inf,
     ) -> list[Event[Any]]:
-        """Return events that are still kept, in the order in which they were stored.
+        """Search the retained events.
 
-        Events that the rules of access forbid to this program are left out. There may then be fewer
-        than `limit`.
+        Events that the caller isn't authorized to read are omitted, so you may get fewer than
+        `limit`
+        even though more match.
 
         Args:
-            topic: A topic or a pattern. Default: all, except those of microos and dead letters.
-            key: Only events with this key.
-            origin: Only events of this service or node.
-            since: Only events of this time or later [s since 1970].
-            until: Only events before this time. 0: all.
-            after: Only events after the one with this `position`. The answer may then have fewer
-                events than there are. It is empty if there are none. Excludes `offset` and
+            topic: A topic or a pattern. The default matches everything except platform topics and
+                dead letters.
+            key: If given, return only events with this key.
+            origin: If given, return only events published by this service or node.
+            since: Return only events published at or after this Unix time.
+            until: Return only events published before this Unix time. The default, 0, sets no
+                bound.
+            after: Return only events after this `Event.position`. The result may be shorter than
+                `limit`, but is only empty if no events follow. Can't be combined with `offset` or
                 `reverse`.
-            limit: Most events to return. There are fewer if these have more than 8 MiB.
-            offset: Number of events to leave out first.
-            reverse: Return the newest ones first.
-            timeout: Seconds after which to raise `UnavailableError`.
+            limit: The maximum number of events to return, 10 by default. The result is also cut
+                short once it reaches 8 MiB.
+            offset: The number of matching events to skip. Defaults to 0.
+            reverse: If true, return the newest events first.
+            timeout: Seconds to wait for the result. By default there is no limit.
+
+        Returns:
+            The matching events, in log order unless `reverse` is set.
 
         Raises:
-            ValueError: The topic is invalid.
-            UnauthorizedError: This program may not read it.
+            ValueError: If `topic` is invalid, or `after` is combined with `offset` or `reverse`.
+            UnauthorizedError: If the caller isn't allowed to read the topic.
+            UnavailableError: If the timeout expires or the event store is unreachable.
+
+        Example:
+            >>> ids = await node.event.topic("order.placed", int).publish_many([500, 995, 700])
+            >>> [event.value for event in await node.event.search("order.*", limit=2, reverse=True)]
+            [700, 995]
         """
         check_patterns([topic])
         require_str("key", key)
@@ -343,7 +393,20 @@ class Events(Handle):
         return [decode_event(found, UNTYPED) for found in self._readable(page.events[:limit])]
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
-        """Return all events with a key, of all topics, in the order in which they were stored."""
+        """Return every retained event with the given key, across topics and in log order.
+
+        As with `search`, platform topics, dead letters and events that the caller isn't authorized
+        to
+        read are omitted.
+
+        Args:
+            key: The key that the events were published with.
+            timeout: Seconds to wait for the result. By default there is no limit.
+
+        Raises:
+            ValueError: If `key` is empty.
+            UnavailableError: If the timeout expires or the event store is unreachable.
+        """
         require_str("key", key)
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
@@ -357,7 +420,7 @@ class Events(Handle):
 
     @contextmanager
     def _within(self, operation: str, timeout: float) -> Iterator[None]:
-        """Limit a read, which has no side effects and can therefore always be retried."""
+        """Apply a timeout to a read, which has no side effects and so is always safe to retry."""
         require_seconds("timeout", timeout)
         with self._clock.timeout_at(self._clock.now() + timeout):
             yield
@@ -370,10 +433,10 @@ class Events(Handle):
     async def _read_after(
         self, after: int, selection: EventFilter
     ) -> tuple[Sequence[StoredEvent], int]:
-        """Wait for the next events of a subscription.
+        """Wait for a subscription's next events, and return them with the new position.
 
         Raises:
-            UnauthorizedError: This program may not read its topic, or no longer.
+            UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
         """
         while True:
             require_read(self._access, selection.patterns)
@@ -382,10 +445,10 @@ class Events(Handle):
                 with self._kernel.access_control.until_rules_change():
                     page = await self._store.read(after, selection, until=until)
             except (UnavailableError, UncertainError):
-                # A subscription continues when the server or a member answers again.
+                # A subscription outlasts an outage of Redis or of the members.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
-            if page is None:  # The rules have changed.
+            if page is None:  # The policy changed, so authorize again.
                 continue
             self._report_missing(page, selection)
             after, events = page.position, self._readable(page.events)
@@ -398,20 +461,27 @@ class Events(Handle):
             self._report_failure(selection.patterns[0], why)
 
     def _report_failure(self, topic: str, why: str) -> None:
-        """Report an event that a subscription cannot return."""
+        """Log an event that a subscription has to skip."""
         self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, why))
 
-    # Groups and retention.
+    # Consumer groups and retention.
 
     async def groups(self, *, timeout: float = inf) -> list[GroupInfo]:
-        """Return the groups of durable subscribers, sorted by name."""
+        """Return the status and lag of every consumer group, sorted by name.
+
+        Args:
+            timeout: Seconds to wait for the result. By default there is no limit.
+
+        Raises:
+            UnavailableError: If the timeout expires or the event store is unreachable.
+        """
         found = sorted(self._groups_of_node.machine.groups.items())
         with self._within("groups", timeout):
             return [await self._info(name, group) for name, group in found]
 
     async def _info(self, name: str, group: ConsumerGroup) -> GroupInfo:
         progress = [partition.progress for partition in group.partitions]
-        # An attempt that has not ended has not failed.
+        # An attempt that is still running doesn't count as a failure.
         opened = {
             event.position: event.attempts - event.is_running
             for each in progress
@@ -429,11 +499,19 @@ class Events(Handle):
         return GroupInfo(name, group.patterns, nodes, min(behind, LAG_MAX), failing)
 
     async def forget(self, group: str, *, timeout: float = TIMEOUT) -> None:
-        """Delete a group without members. A handler that joins later creates it anew.
+        """Delete a consumer group that has no consumers, along with its offsets.
+
+        If a handler joins the group later, it is created again as a new group.
+
+        Args:
+            group: The name of the group.
+            timeout: Seconds to wait for the deletion to be committed. Defaults to 5.
 
         Raises:
-            ConflictError: It has members.
-            RejectedError: There is no such group.
+            ConflictError: If the group still has consumers.
+            RejectedError: If there is no such group.
+            NoQuorumError: If there is no leader, so nothing was deleted.
+            UncertainError: If the group may or may not have been deleted.
         """
         if all(each.name != group for each in await self.groups()):
             raise RejectedError(f"there is no group {group!r}; `microos event groups` lists them")
@@ -447,25 +525,34 @@ class Events(Handle):
         quotas: Mapping[str, int] | None = None,
         timeout: float = TIMEOUT,
     ) -> Retention:
-        """Change how long, and how many, events are kept; return the values that apply now.
+        """Get or change the cluster-wide retention policy.
 
-        They apply to the whole cluster. Without arguments, nothing is changed.
+        Settings that you omit keep their value, so a call without arguments just returns the
+        policy.
 
         Args:
-            seconds: Older events are removed. At least 1. Default of a new cluster: 24 hours.
-            size: If there are more bytes, the oldest events are removed. Default: 1 GiB.
-            quotas: Most bytes of single topics. Such a topic then accepts no further events. 0 ends
-                the quota of a topic.
+            seconds: How long events are retained, at least 1. A new cluster uses 24 hours.
+            size: The size in bytes above which the oldest events are removed, at least 1. A new
+                cluster uses 1 GiB.
+            quotas: A mapping from topic names to size limits in bytes. A topic that reaches its
+                quota rejects new events. Pass 0 to remove a topic's quota.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            The policy that is now in effect.
 
         Raises:
-            TypeError, ValueError: A value is invalid. Nothing is changed.
+            TypeError, ValueError: If an argument is invalid. Nothing is changed.
+            RejectedError: If you set quotas while events are stored in Redis.
+            NoQuorumError: If there is no leader, so nothing was changed.
+            UncertainError: If the change may or may not have been applied.
         """
         if seconds is not None:
             require_seconds("seconds", seconds)
         if size is not None:
             require_count("size", size)
         for value in (seconds, size):
-            # In other systems, 0 means no limit. Here it would remove all events.
+            # Other systems take 0 to mean unlimited, but here it would remove every event.
             if value is not None and not 1 <= value < 1 << 62:
                 raise ValueError(f"keep: the time and the size must be at least 1, found {value}")
         for topic, quota in (quotas or {}).items():
@@ -478,11 +565,24 @@ class Events(Handle):
 
 
 class Topic(Handle, Generic[T]):
-    """A topic of durable events. `Events.topic` makes it."""
+    """A typed handle for publishing and subscribing to durable events on one topic.
+
+    Create one with `Events.topic`. If you cancel `publish` or `publish_many`, the events may still
+    be
+    stored, so give them ids if you intend to retry.
+
+    Example:
+        >>> placed = node.event.topic("order.placed", int)
+        >>> async with placed.subscribe() as events:
+        ...     await placed.publish(995, key="o-1", id="o-1")
+        ...     (await anext(events)).value
+        'o-1'
+        995
+    """
 
     def __init__(self, events: Events, name: str, type: Any) -> None:
         self.name = name
-        """The topic, or the pattern that it was opened with."""
+        """The topic name or pattern that this handle was created with."""
         self._events = events
         self._codec: Codec[T] = codec_of(type, f"topic {name!r}")
 
@@ -497,23 +597,39 @@ class Topic(Handle, Generic[T]):
         content_type: str = "",
         timeout: float = TIMEOUT,
     ) -> str:
-        """Store an event on a majority of the voters; return its id.
+        """Publish an event, and wait until a majority of the voters has stored it.
 
         Args:
-            value: Up to 1 MiB, of any supported type.
-            key: Events with the same key are handled in order.
-            id: An event with an id that its topic has had in the last ten minutes is not stored
-                again. So publishing with an id can be repeated.
-            metadata: Texts by name.
-            content_type: The media type of a value that is encoded already, as bytes or str.
-            timeout: Longest wait [s].
+            value: The payload, of the topic's type and at most 1 MiB when encoded.
+            key: The partition key, up to 256 characters. A consumer group handles events with the
+                same key in order. By default the event has no key and is unordered.
+            id: An idempotency key, up to 256 characters. If the topic has seen the same id in the
+                last ten minutes, the event isn't stored again. By default a unique id is assigned.
+            metadata: Up to 28 headers, as a mapping from strings to strings.
+            content_type: The media type of `value`, if you have already encoded it as `bytes` or
+                `str`.
+            timeout: Seconds to wait for the event to be stored. Defaults to 5.
+
+        Returns:
+            The id of the event.
 
         Raises:
-            NoQuorumError: It was not stored: there was no leader.
-            UncertainError: It may have been stored. If it has an `id`, publish it again with the
-                same one.
-            LimitError: It is too large, or the topic has reached its quota.
-            TypeError: The value is not of the topic's type, or cannot be encoded.
+            NoQuorumError: If there is no leader, so the event wasn't stored.
+            UncertainError: If the event may or may not have been stored. If it has an `id`, it is
+                safe to publish it again.
+            LimitError: If the event is too large, or the topic has reached its quota.
+            UnauthorizedError: If the caller isn't allowed to publish to the topic.
+            TypeError: If `value` is not of the topic's type, or can't be encoded.
+            ValueError: If the topic is a pattern or a platform topic.
+
+        Example:
+            >>> placed = node.event.topic("order.placed", int)
+            >>> await placed.publish(995, key="o-1", id="o-1")
+            'o-1'
+            >>> await placed.publish(995, key="o-1", id="o-1")  # A duplicate, which is ignored.
+            'o-1'
+            >>> len(await node.event.search("order.placed"))
+            1
         """
         (found,) = await self.publish_many(
             [value],
@@ -536,15 +652,28 @@ class Topic(Handle, Generic[T]):
         content_type: str = "",
         timeout: float = TIMEOUT,
     ) -> list[str]:
-        """Store several events in this order; return their ids.
+        """Publish several events in order, which is much faster than one call per event.
 
-        Up to 1024 events of together 512 KiB are stored all or none. Errors are those of `publish`.
-        If only some of more events are stored, it is an `UncertainError`, with their number as
-        `error.facts["stored"]`.
+        A batch of up to 1,024 events and 512 KiB is stored atomically. Larger calls are split into
+        several batches.
 
         Args:
-            keys, ids: One for each value, or none.
-            metadata: For all events, or one for each.
+            values: The payloads, as for `publish`.
+            keys: One partition key per value. By default the events have no keys.
+            ids: One idempotency key per value. By default unique ids are assigned.
+            metadata: Either one mapping of strings for all events, or a sequence with one per
+                value.
+            content_type: The media type of all values, if you have already encoded them.
+            timeout: Seconds to wait for each batch to be stored. Defaults to 5.
+
+        Returns:
+            The ids of the events, in the order of `values`.
+
+        Raises:
+            UncertainError: If the outcome is unknown. If earlier batches succeeded,
+                `error.facts["stored"]` is the number of events that were definitely stored.
+            ValueError: If `keys`, `ids` or `metadata` doesn't have one item per value.
+            NoQuorumError, LimitError, UnauthorizedError, TypeError: As for `publish`.
         """
         check_publishable(self.name)
         require_seconds("timeout", timeout)
@@ -581,20 +710,23 @@ class Topic(Handle, Generic[T]):
         origin: str = "",
         metadata: Mapping[str, str] | None = None,
     ) -> EventReader[T]:
-        """Return an async iterator over the events of this topic.
+        """Return an async iterator over the events on this topic, in log order.
 
-            async with node.event.topic("order.*", Order).subscribe(since=0) as events:
-                async for event in events: ...
+        The subscription starts when you enter its `async with` block or, if you don't use one, on
+        the
+        first read. By default it yields only events that are published after that. A slow reader
+        misses
+        nothing as long as the events are retained.
 
-        The subscription starts when you enter the block, or at the first read without one. A slow
-        reader misses nothing that is kept. To share events between nodes, declare a handler with
-        `Service.on` and `durable=True`.
+        Every subscription sees every event. To share the work between nodes instead, declare a
+        handler
+        with `Service.on` and `durable=True`.
 
         Args:
-            since: Begin with events of this time [s since 1970]. Default: only new ones.
-            after: Begin after the event with this `position`.
-            origin: Only events of this service or node.
-            metadata: Only events with these values.
+            since: If given, replay the retained events from this Unix time onward. Pass 0 for all.
+            after: If given, resume after this `Event.position`.
+            origin: If given, yield only events published by this service or node.
+            metadata: If given, yield only events whose metadata contains all of these entries.
         """
         if since is not None:
             require_seconds("since", since)
@@ -611,7 +743,19 @@ class Topic(Handle, Generic[T]):
 
 
 class EventReader(ClosableIterator[Event[T]]):
-    """Iterates over the events of a topic, in order. `Topic.subscribe` returns it."""
+    """An async iterator over the events on a topic, as returned by `Topic.subscribe`.
+
+    It waits for new events indefinitely, and keeps retrying while the event store is unreachable.
+    Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed to read the
+    topic. Cancelling a task that is waiting for an event leaves the subscription open.
+
+    Example:
+        >>> placed = node.event.topic("order.placed", int)
+        >>> ids = await placed.publish_many([500, 995])
+        >>> async with placed.subscribe(since=0) as events:
+        ...     print((await anext(events)).value, (await anext(events)).value)
+        500 995
+    """
 
     def __init__(
         self, events: Events, selection: EventFilter, codec: Codec[T], after: int | None
@@ -629,7 +773,7 @@ class EventReader(ClosableIterator[Event[T]]):
 
     @in_caller
     async def __anext__(self) -> Event[T]:
-        """Return the next event. Those of another type are left out and logged."""
+        """Return the next event. Events of the wrong type are logged and skipped."""
         while True:
             found = await in_node(self._next())
             try:
@@ -648,7 +792,7 @@ class EventReader(ClosableIterator[Event[T]]):
 
 
 class _PageIterator:
-    """Iterates over the selected events that are stored now, without loading all at once."""
+    """Pages through the matching events, up to where the log ended when iteration began."""
 
     def __init__(self, events: Events, selection: EventFilter, after: int = 0) -> None:
         self._events = events
@@ -670,7 +814,7 @@ class _PageIterator:
 
 
 def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
-    # Most nodes are members and need neither of these modules.
+    # Import lazily, because most nodes are members and need none of these modules.
     if kernel.settings.event.backend:
         from microos.event._redis import RedisLog
 
@@ -684,7 +828,7 @@ def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
 
 
 def _redelivery_record(dead: StoredEvent, topic: str) -> EventRecord:
-    """Return the event that repeats a dead letter for the group that has failed to handle it."""
+    """Return the record that redelivers a dead letter to the group that failed to handle it."""
     record = decode_record(dead.record)
     metadata = dict(record.metadata)
     for name in (FAILED_REASON, FAILED_ATTEMPTS):
@@ -695,7 +839,7 @@ def _redelivery_record(dead: StoredEvent, topic: str) -> EventRecord:
 
 
 def _message_payload(record: EventRecord) -> bytes:
-    """Return the value for the subscribers of messages: as bytes if it cannot be decoded."""
+    """Return the payload for transient subscribers, falling back to bytes if it is malformed."""
     try:
         return packed_value(record)
     except ValueError:

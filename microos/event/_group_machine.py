@@ -1,20 +1,21 @@
-"""State machine 4: groups of subscribers, which share the events of their topics.
+"""State machine 4: consumer groups, with their partition assignments and committed offsets.
 
-A group has 64 partitions. The hash of an event's key decides its partition, and each partition has
-one owner at a time. So the events of one key are handled in order.
+A group has 64 partitions. The hash of an event's key selects its partition, and each partition has
+one owner at a time, so events with the same key are handled in order.
 
-    Join, Leave, end of session ─▶ the partitions are assigned again
-        free partition     ─▶ its new owner has it at once
-        owned by another   ─▶ that one gives it back when its handlers have ended (`PartitionProgress.gives`)
+    join, leave, end of a session ─▶ rebalance
+        unowned partition ─▶ assigned to its new owner immediately
+        owned partition   ─▶ released by its owner once the running handlers have finished
 
-Owners report their progress: all events up to a position are handled, except the open ones. If the
-session of an owner ends, the next owner begins there. It can't know which further events had
-started, and one of them may have killed the process, so the partition counts the crash.
+Owners commit their progress as an offset plus a list of exceptions: every event up to `position`
+has been handled, apart from the unacknowledged ones. If an owner's session ends, the next owner
+resumes from there. It can't know which later events had started, and one of them may have killed
+the process, so the partition counts the crash.
 
-A member whose node is stopping gets no further partitions, so each one that it gives back moves on
-immediately. It starts no new events either, so the end of its session isn't counted as a crash.
+A consumer whose node is stopping is assigned no more partitions, so each one that it releases moves
+on immediately. It starts no new events either, so the end of its session isn't counted as a crash.
 
-The machine does not know the events. So the same groups work with events in another store.
+The machine never sees the events themselves, which lets groups work with any event store.
 """
 
 from collections.abc import Callable
@@ -39,124 +40,126 @@ _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
 class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An event that is not handled yet, although later ones may be."""
+    """An event that hasn't been handled yet, although later ones may have been."""
 
     position: _Position
     attempts: _Count = 0
-    """How often it has reached a handler."""
+    """How many times it has reached a handler."""
     is_running: bool = False
     """Whether it is in flight: its handler is running or about to start."""
     crashes: _Count = 0
-    """How many earlier owners lost their session while it was in flight, since it last raised."""
+    """How many owners have lost their session with it in flight, since its handler last raised."""
 
 
 class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
-    """How far the owner of a partition is."""
+    """The committed progress of a consumer group in one partition."""
 
     partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
     position: _Position
-    """All events up to here are handled, except the open ones."""
+    """The offset: every event up to here has been handled, except as listed in `pending` and
+    `lagging`.
+    """
     open: Annotated[
         tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_PENDING)
     ] = ()
     crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
-    """How many owners in a row, up to two, lost their session with events in doubt."""
+    """How many consecutive owners, up to two, lost their session with events in doubt."""
     gives: bool = False
-    """The owner gives the partition back."""
+    """Whether the owner releases the partition with this commit."""
     later: Annotated[
         tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_PENDING)
     ] = ()
-    """Hashes of keys that are behind, and the position up to which their events are handled."""
+    """The hashes of keys that lag behind `position`, each with its own offset."""
 
 
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Become a member of a group. A new group begins after `position`."""
+    """Add a consumer to a group. If the group is new, it starts after `position`."""
 
     group: _Name
     member: int
-    """Unique within the session."""
+    """The consumer's number, which is unique within its session."""
     position: _Position
     node: _Text = ""
-    """The name of the member's node."""
+    """The name of the consumer's node."""
     patterns: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)] = ()
     platform_after: _Position = 0
-    """A new group also skips the events of platform topics up to this position."""
+    """A new group also skips the events on platform topics up to this position."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """End a membership, after its last progress was reported."""
+    """Remove a consumer from its group, after it has committed its final offsets."""
 
     group: _Name
     member: int
 
 
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Report the progress of a member."""
+    """Commit a consumer's progress."""
 
     group: _Name
     member: int
     number: _Position
-    """Increases by one. An older report that arrives later is ignored."""
+    """A sequence number, so that a delayed commit can't overwrite a newer one."""
     progress: Annotated[tuple[PartitionProgress, ...], msgspec.Meta(max_length=PARTITIONS)]
     keeps: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
-    """If the member's node is stopping: the partitions that it may still be working on."""
+    """Set only if the consumer's node is stopping: the partitions it may still be working on."""
 
 
 class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Delete a group without members."""
+    """Delete a group that has no consumers."""
 
     group: _Name
 
 
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result of a command that was applied."""
+    """The empty result of every successful command."""
 
 
 Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup
 
 ConsumerId = tuple[SessionId, int]
-"""(session, member number)."""
+"""A session and the consumer's number within it."""
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """The members of a group or the owners of its partitions have changed."""
+    """A group's consumers or partition assignment changed."""
 
     group: str
 
 
 class GroupPartition(msgspec.Struct, array_like=True):
-    """One share of the events of a group."""
+    """The progress and ownership of one partition in a consumer group."""
 
     progress: PartitionProgress
     owner: ConsumerId | None = None
     next: ConsumerId | None = None
-    """The owner gives it to this member."""
+    """The consumer that takes over once the current owner has released the partition."""
 
 
 class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
     report: int = 0
-    """The number of its last report."""
+    """The sequence number of its last commit."""
     is_stopping: bool = False
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
-    """A group of subscribers."""
+    """The replicated state of one consumer group."""
 
     patterns: tuple[str, ...]
-    """Of all its members. They may only change while it has none."""
+    """The topic patterns that all consumers share. They can only change while there are none."""
     members: list[tuple[ConsumerId, _ConsumerState]]
-    """In the order of joining."""
+    """The consumers, in the order in which they joined."""
     partitions: list[GroupPartition]
     platform_after: int = 0
-    """The group skips the events of platform topics up to this position."""
+    """The group skips the events on platform topics up to this position."""
 
     def selection(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
-        """Return the selection of this group's events in some partitions, given as a bit mask."""
+        """Return a filter for this group's events in the partitions of a bit mask."""
         return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
 
     def unhandled(self, chunk: EventChunk) -> int:
-        """Return how many events of a chunk are not handled. Cost: O(events)."""
+        """Count the events in a chunk that this group hasn't handled. Cost: O(events)."""
         _, last = chunk.bounds
         progress = [partition.progress for partition in self.partitions]
         behind = sum(
@@ -173,9 +176,9 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         )
 
     def progress(self) -> Callable[[int, int], bool]:
-        """Return a function that tells by position and key hash whether an event is handled.
+        """Return a predicate that tests, by position and key hash, whether an event was handled.
 
-        Cost: O(open events).
+        Cost: O(unacknowledged events).
         """
         progress = [partition.progress for partition in self.partitions]
         opened = {event.position for each in progress for event in each.open}
@@ -188,11 +191,11 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         return is_handled
 
     def staying(self) -> list[ConsumerId]:
-        """Return the members that can take partitions."""
+        """Return the consumers that aren't stopping, and so can be assigned partitions."""
         return [member for member, found in self.members if not found.is_stopping]
 
     def member(self, wanted: ConsumerId) -> _ConsumerState | None:
-        """Return a member, or None. Cost: O(members)."""
+        """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
         return next((found for member, found in self.members if member == wanted), None)
 
 
@@ -201,7 +204,7 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
-    """All groups of the cluster."""
+    """The state machine that holds all consumer groups."""
 
     number = NUMBER
     name = "groups of subscribers"
@@ -212,7 +215,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
-        """Apply one command of an open session. Cost: O(members of the group)."""
+        """Apply one command from an open session. Cost: O(consumers in the group)."""
         match command:
             case JoinGroup():
                 self._join((session, command.member), command, events)
@@ -239,7 +242,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             group = ConsumerGroup(body.patterns, [], partitions, body.platform_after)
             self.groups[body.group] = group
         if group.members and set(group.patterns) != set(body.patterns):
-            # Each event goes to one member, and one with other topics would leave it out.
+            # Each event goes to a single consumer, so one with different topics would skip it.
             raise ConflictError(
                 f"group {body.group!r} has members with other topics: {', '.join(group.patterns)}; "
                 "use another group, or stop those members",
@@ -259,7 +262,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         group = self.groups.get(body.group)
         found = None if group is None else group.member(member)
         if group is None or found is None or body.number <= found.report:
-            return  # Its partitions have other owners by now.
+            return  # A stale commit, or the consumer's partitions have been reassigned.
         found.report = body.number
         has_given = False
         for progress in body.progress:
@@ -288,7 +291,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self.groups.pop(name, None)
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
-        """Give the partitions of ended sessions to other members. Cost: O(groups and members)."""
+        """Reassign the partitions of ended sessions. Cost: O(groups + consumers)."""
         events: list[object] = []
         gone = set(sessions)
         for name, group in self.groups.items():
@@ -321,7 +324,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
-        """Give each member the same number of partitions, and move as few as possible."""
+        """Spread the partitions evenly over the consumers, moving as few as possible."""
         group = self.groups[name]
         members = group.staying()
         events.append(GroupChanged(name))
@@ -347,10 +350,10 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             partition.owner = member
         partition.next = member if member != partition.owner else None
 
-    # Local reads of the state that this member has applied.
+    # Local reads of the state that this node has applied.
 
     def owned(self, name: str, member: ConsumerId) -> dict[int, GroupPartition]:
-        """Return the partitions of a member by number. Some may have to be given back."""
+        """Return a consumer's partitions by number, including those that it must release."""
         group = self.groups.get(name)
         if group is None:
             return {}
@@ -365,7 +368,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self.groups = dict(state.groups)
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(groups and members)."""
+        """Assert all invariants. Cost: O(groups + consumers)."""
         assert len(self.groups) <= limits.EVENT_GROUPS_MAX
         for group in self.groups.values():
             members = [member for member, _ in group.members]

@@ -1,10 +1,11 @@
-"""The ids of recent events, so that an event that is published again counts once.
+"""The deduplication window that makes publishing with an id idempotent.
 
-There can be a million ids, so each takes only 24 bytes: the hash of the topic and id, and the
-position of the event. They are in 4096 buckets by hash, each in the order of the log. A bucket is
-searched from its beginning, which takes up to 3 µs.
+The window can hold a million ids, so each entry takes only 24 bytes: a hash of the topic and id,
+and the event's position. Entries are spread over 4096 hash buckets, each in log order. A lookup
+scans one bucket linearly, which takes up to 3 µs.
 
-Old ids are removed from a bucket when it is used again. So no command has to remove many at once.
+Expired entries are dropped lazily, on the next lookup in their bucket, so that no single command
+has to remove many of them.
 """
 
 from __future__ import annotations
@@ -18,46 +19,46 @@ from microos._base.hashing import xxh3
 from microos.errors import RemoteProtocolError
 
 WINDOW = 600_000_000
-"""Time after which an id may be used again, at the earliest [µs of log time]."""
+"""The minimum time for which an id is deduplicated, in microseconds of log time."""
 
 BUCKETS = 4096
 
 BLOCK_IDS = 4096
 BLOCK_DURATION = 60_000_000
-"""A block is complete when it has as many ids, or is as old [µs]."""
+"""A block is complete once it holds `BLOCK_IDS` ids or is this many microseconds old."""
 
 _hash = Struct("<QQ")
 _entry = Struct("<16sQ")
-"""The hash of an id, and the position of its event."""
+"""A bucket entry: the hash of an id, and the position of its event."""
 
 
 class IdBlock(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive ids that are forgotten together."""
+    """A run of consecutive ids that expire together."""
 
     began: int
-    """Log time of the first one [µs]."""
+    """The log time of the first id, in microseconds."""
     newest: int
-    """Log time of the last one [µs]."""
+    """The log time of the last id, in microseconds."""
     last: int
-    """The position of its event."""
+    """The position of the last id's event."""
     count: int
 
 
 class IdWindowSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The state of an `IdWindow`."""
+    """The serializable state of an `IdWindow`."""
 
     forgotten: int = 0
     blocks: tuple[IdBlock, ...] = ()
     buckets: tuple[tuple[int, bytearray], ...] = ()
-    """By number."""
+    """Pairs of bucket number and entries, sorted by number."""
 
 
 class IdWindow:
-    """Finds recent events by topic and id."""
+    """An index of recent events by topic and id."""
 
     def __init__(self, ids: IdWindowSnapshot) -> None:
         self._forgotten = ids.forgotten
-        """The ids of events up to this position are forgotten."""
+        """The ids of all events up to this position have expired."""
         self._blocks = deque(ids.blocks)
         self._buckets = dict(ids.buckets)
         self._count = sum(block.count for block in ids.blocks)
@@ -68,7 +69,7 @@ class IdWindow:
         return self._count
 
     def find(self, topic: str, id: str) -> int | None:
-        """Return the position of the event with this id, if it is recent."""
+        """Return the position of the event with this id, or None if it isn't in the window."""
         number, hashed = _bucket_and_hash(topic, id)
         bucket = self._buckets.get(number)
         if bucket is None:
@@ -78,12 +79,12 @@ class IdWindow:
             old += _entry.size
         del bucket[:old]
         found = bucket.find(hashed)
-        while found % _entry.size and found > 0:  # It began within an entry.
+        while found % _entry.size and found > 0:  # The match straddles two entries.
             found = bucket.find(hashed, found + 1)
         return None if found < 0 else _entry.unpack_from(bucket, found)[1]
 
     def add(self, topic: str, id: str, position: int, time: int) -> None:
-        """Remember an event."""
+        """Record the id of an event that was appended at log time `time`."""
         number, hashed = _bucket_and_hash(topic, id)
         self._buckets.setdefault(number, bytearray()).extend(_entry.pack(hashed, position))
         self._count += 1
@@ -96,7 +97,7 @@ class IdWindow:
         self._blocks.append(IdBlock(began, time, position, count + 1))
 
     def forget(self, now: int) -> None:
-        """Forget old ids."""
+        """Expire the blocks that are older than `WINDOW`."""
         while self._blocks and self._blocks[0].newest < now - WINDOW:
             block = self._blocks.popleft()
             self._forgotten = block.last
@@ -105,7 +106,7 @@ class IdWindow:
             self._buckets.clear()
 
     def snapshot(self) -> IdWindowSnapshot:
-        """Return the state, which must be encoded at once."""
+        """Return the state. It shares the mutable buckets, so encode it immediately."""
         return IdWindowSnapshot(
             self._forgotten, tuple(self._blocks), tuple(sorted(self._buckets.items()))
         )
@@ -120,7 +121,6 @@ class IdWindow:
 
 
 def _bucket_and_hash(topic: str, id: str) -> tuple[int, bytes]:
-    """Return the number of the bucket and the hash."""
     data = f"{topic}\0{id}".encode()
     high = xxh3(data)
     return high % BUCKETS, _hash.pack(high, xxh3(data, 1))

@@ -1,17 +1,18 @@
-"""State machine 3: the log of durable events.
+"""State machine 3: the durable event log.
 
-    Publish ─▶ known id? ─ yes ▶ its position
+    publish ─▶ duplicate id? ─ yes ▶ position of the original
                   │ no
-                  └▶ open chunk ─ 1 MiB ▶ closed chunk ─ too old, or too many bytes ▶ removed
+                  └▶ open chunk ─ 1 MiB ▶ closed chunk ─ past the age or size limit ▶ removed
 
-The state contains the open chunk, a description of each closed one and the ids of the last ten
-minutes. It does not contain the closed chunks: a node writes them to files before it writes a
-snapshot (`event/_chunk_store.py`). Until then they can be restored from the Raft log.
+The state consists of the open chunk, a descriptor for each closed chunk, and the ids of the last
+ten minutes. The closed chunks themselves aren't part of it: a node writes them to files before it
+takes a snapshot (`event/_chunk_store.py`), and until then they can be rebuilt from the Raft log.
 
-Positions increase over the lifetime of the cluster. The position of an event is the log index of
-its entry, or the last position plus one if that is greater: an entry can contain many events.
+Positions increase monotonically over the life of the cluster. An event's position is the log index
+of its entry or, because an entry can hold many events, the previous position plus one if that is
+greater.
 
-Chunks are removed by log time, so all nodes remove the same ones.
+Retention is based on log time, so every node removes the same chunks.
 """
 
 from collections import deque
@@ -33,47 +34,52 @@ from microos.raft.machine import TypedMachine
 NUMBER = 3
 
 CHUNK_BYTES = 1 * limits.MIB
-"""A chunk is closed when it has reached this size."""
+"""A chunk is closed once it reaches this size."""
 
 CHUNK_TOPICS = 256
-"""Or this number of topics, because its description names them."""
+"""A chunk is also closed at this many topics, because its descriptor lists them all."""
 
 CHUNKS_PER_RETENTION = 24
-"""Or this part of the time for which events are kept."""
+"""A chunk is also closed once it spans the retention period divided by this number."""
 
 SECOND = 1_000_000
-"""Of log time."""
+"""One second of log time, which is counted in microseconds."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
 class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Append events to the log, all or none."""
+    """Append events to the log atomically."""
 
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Change how long and how many events are kept. None: no change."""
+    """Change the retention policy. Fields that are None keep their current value."""
 
     seconds: _Number | None = None
     size: _Number | None = None
     quotas: dict[str, _Number] = {}
-    """The topics that are not named keep their quota. 0: no quota."""
+    """Topics that aren't listed keep their quota. A quota of 0 removes it."""
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):
-    """How long and how many events are kept."""
+    """The cluster's retention policy for durable events, as returned by `Events.retention`.
+
+    Example:
+        >>> await node.event.retention(seconds=3600, quotas={"audit.login": 1_000_000})
+        Retention(seconds=3600, size=1073741824, quotas={'audit.login': 1000000})
+    """
 
     seconds: int = limits.EVENT_RETENTION_SECONDS
-    """Older events are removed."""
+    """Events are removed once they are this many seconds old. Defaults to 24 hours."""
     size: int = limits.EVENT_RETENTION_BYTES
-    """If all events have more bytes, the oldest ones are removed."""
+    """The oldest events are removed while the log exceeds this many bytes. Defaults to 1 GiB."""
     quotas: dict[str, int] = {}
-    """Most bytes of single topics. Further events of such a topic are refused."""
+    """Size limits in bytes for individual topics. A topic at its quota rejects new events."""
 
     def _changed(self, by: SetRetention) -> "Retention":
-        """Return the values after a command."""
+        """Return the policy that results from applying a command."""
         quotas = {topic: size for topic, size in {**self.quotas, **by.quotas}.items() if size}
         return Retention(
             self.seconds if by.seconds is None else by.seconds,
@@ -83,7 +89,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PausePublishing(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Refuse new events because the leader's disk is nearly full, or accept them again."""
+    """Pause publishing because the leader's disk is nearly full, or resume it."""
 
     is_paused: bool
 
@@ -93,7 +99,7 @@ class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     positions: tuple[int, ...]
     repeated: tuple[int, ...] = ()
-    """Indexes of events that were published before."""
+    """The indexes of the records that were duplicates, and so weren't appended."""
 
 
 class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -107,21 +113,21 @@ Result = PublishResult | RetentionResult
 
 
 class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
-    """The description of a chunk that no longer changes."""
+    """The descriptor of a closed, immutable chunk."""
 
     first: int
     """The position of its first event."""
     last: int
     time: int
-    """Log time at which it was closed [µs]."""
+    """The log time at which it was closed, in microseconds."""
     size: int
     digest: int
-    """xxh3-64 of its file."""
+    """The XXH3-64 hash of its file."""
     earliest: int
-    """The lowest time of its events, on the clocks of their publishers [µs since 1970]."""
+    """`earliest` and `latest` bound the timestamps of its events, in microseconds of Unix time."""
     latest: int
     topics: dict[str, int]
-    """Bytes by topic."""
+    """The number of bytes that each topic takes up."""
 
     @property
     def file(self) -> str:
@@ -130,23 +136,23 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventsAppended(msgspec.Struct, frozen=True):
-    """There are new events."""
+    """New events were appended to the log."""
 
 
 class ChunkRemoved(msgspec.Struct, frozen=True):
-    """A chunk was removed, because its events are too old or too many."""
+    """The retention policy removed a chunk."""
 
     closed: ClosedChunk
 
 
 class PublishingPaused(msgspec.Struct, frozen=True):
-    """New events are refused from now on, because the leader's disk is nearly full."""
+    """New events are being rejected because the leader's disk is nearly full."""
 
     _logged_as = ("warning", "events_refused")
 
 
 class PublishingResumed(msgspec.Struct, frozen=True):
-    """New events are accepted again."""
+    """New events are being accepted again."""
 
     _logged_as = ("info", "events_accepted")
 
@@ -164,38 +170,38 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
-    """The events of the cluster."""
+    """The state machine that holds the cluster's durable events."""
 
     number = NUMBER
     name = "events"
 
     def __init__(self) -> None:
         self.keeps_files = False
-        """Whether this node has files for the closed chunks. If not, it forgets the older ones."""
+        """Whether this node stores closed chunks on disk. If not, it evicts the older ones."""
         self.recent: dict[str, EventChunk] = {}
-        """Closed chunks in memory, by the name of their file."""
+        """The closed chunks that are in memory, by file name."""
         self._recent_size = 0
         self._unsaved: dict[str, bytes] = {}
-        """Files that this node has not written yet."""
+        """The contents of the files that this node hasn't written yet."""
         self.load(_EventLogSnapshot())
 
     def load(self, state: _EventLogSnapshot) -> None:
         self.last = state.last
-        """Position of the newest event that was ever published; 0 if there is none."""
+        """The position of the newest event ever published, or 0 if there hasn't been one."""
         self.keep = state.keep
         self.closed = deque(state.closed)
-        """Oldest first."""
+        """The retained closed chunks, oldest first."""
         self.open = decode_chunk(state.open) if state.open else EventChunk()
         self._began = state.began
-        """Log time of the first event of the open chunk [µs]."""
+        """The log time of the open chunk's first event, in microseconds."""
         self._times = state.times
-        """Lowest and highest time of its events [µs since 1970]."""
+        """The open chunk's lowest and highest event timestamps, in microseconds of Unix time."""
         self._topics = dict(state.topics)
-        """Bytes of its events by topic."""
+        """The number of bytes that each topic takes up in the open chunk."""
         self._size = sum(closed.size for closed in self.closed)
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
-        """Whether new events are refused, because the leader's disk is nearly full."""
+        """Whether new events are rejected because the leader's disk is nearly full."""
         files = {closed.file for closed in self.closed}
         for file in [file for file in self.recent if file not in files]:
             self.forget(file)
@@ -204,7 +210,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        """Apply one command. Cost: O(events in it), and sometimes O(chunk)."""
+        """Apply one command. Cost: O(its events), plus O(chunk) if it closes one."""
         try:
             match command:
                 case PublishEvents():
@@ -313,10 +319,10 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             self._size -= closed.size
             events.append(ChunkRemoved(closed))
 
-    # Closed chunks on this node. They are no part of the replicated state.
+    # This node's cache of closed chunks, which is not part of the replicated state.
 
     def remember(self, closed: ClosedChunk, chunk: EventChunk) -> None:
-        """Keep a chunk in memory, and forget the oldest ones above the limit."""
+        """Cache a chunk in memory, evicting the oldest ones that exceed the limit."""
         if closed.file not in self.recent:
             self.recent[closed.file] = chunk
             self._recent_size += chunk.size
@@ -324,13 +330,13 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             self.forget(min(self.recent))  # File names sort by position.
 
     def forget(self, file: str) -> None:
-        """Free the memory of a chunk."""
+        """Evict a chunk from memory."""
         chunk = self.recent.pop(file, None)
         if chunk is not None:
             self._recent_size -= chunk.size
 
     def unsaved(self) -> dict[str, bytes]:
-        """Return the files that this node has not written yet."""
+        """Return the contents of the files that this node hasn't written yet, by name."""
         return dict(self._unsaved)
 
     def is_unsaved(self, file: str) -> bool:
@@ -338,7 +344,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         return file in self._unsaved
 
     def receive(self, files: Mapping[str, bytes]) -> None:
-        """Take over the contents of files to which a restored state refers."""
+        """Adopt the contents of the chunk files that a restored snapshot refers to."""
         for closed in self.closed:
             data = files.get(closed.file)
             if data is None or xxh3(data) != closed.digest:
@@ -349,11 +355,11 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                 self.remember(closed, decode_chunk(data))
 
     def saved(self, file: str) -> None:
-        """Note that a file is durable."""
+        """Record that a file is now durable."""
         self._unsaved.pop(file, None)
 
     def chunk_in_memory(self, closed: ClosedChunk) -> EventChunk | None:
-        """Return a closed chunk if this node has it in memory."""
+        """Return a closed chunk, or None if this node doesn't have it in memory."""
         chunk = self.recent.get(closed.file)
         if chunk is None and closed.file in self._unsaved:
             chunk = decode_chunk(self._unsaved[closed.file])
@@ -375,7 +381,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         )
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(chunks and ids)."""
+        """Assert all invariants. Cost: O(chunks + ids)."""
         last = 0
         for closed in self.closed:
             assert last < closed.first <= closed.last

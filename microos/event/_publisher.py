@@ -1,6 +1,6 @@
-"""Publishes the events of one node. Those that wait together become one entry of the Raft log.
+"""Publishes a node's events, batching concurrent calls into a single Raft log entry.
 
-One entry costs about as much as one event, so many events at once cost little more than one.
+The cost is mostly per entry rather than per event, so a batch costs little more than one event.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from microos.event._machine import (
 from microos.event._store import in_batches
 
 INTERVAL = 0.01
-"""Shortest time between two entries with the events of several callers [s]. Otherwise 1000 calls
-per second would become 300 entries, which slow down locks and config in the same log. Producers of
-Kafka wait for others, too (`linger.ms`)."""
+"""The minimum number of seconds between batches, like `linger.ms` in a Kafka producer. Without it,
+1000 calls per second would become 300 entries and slow down locks and config, which share the log.
+"""
 
 TIMEOUT = 5.0
-"""For a command of the leader [s]."""
+"""Seconds that the leader waits for `PausePublishing` to be committed."""
 
 
 class _PendingPublish(msgspec.Struct, eq=False):
-    """The events of one call of `publish`."""
+    """The records and the outcome of one call to `publish`."""
 
     records: Sequence[bytes]
     result: PublishResult | MicroosError | None = None
 
 
 class EventPublisher:
-    """Commits the events of one node. It is the `Target` of a combiner."""
+    """Commits this node's events to the Raft log, acting as the target of a `Combiner`."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -54,7 +54,7 @@ class EventPublisher:
             INTERVAL,
         )
         self._callers = 0
-        """Of `publish`, now."""
+        """The number of `publish` calls in progress."""
         kernel.telemetry.add_queues(self._waiting.queues)
 
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
@@ -67,7 +67,7 @@ class EventPublisher:
 
         self._callers += 1
         try:
-            if self._callers == 1:  # No other event can join this one.
+            if self._callers == 1:  # There is nothing to batch with, so don't linger.
                 await self._commit([request], self._clock.now() + timeout)
             else:
                 await self._waiting.update("", self, add, timeout)
@@ -90,10 +90,10 @@ class EventPublisher:
         return answer.retention
 
     async def pause(self, is_paused: bool) -> None:
-        """Refuse new events on all nodes, or accept them again."""
+        """Pause or resume publishing throughout the cluster."""
         await self._kernel.log.execute(EventMachine, PausePublishing(is_paused), timeout=TIMEOUT)
 
-    # The target of the combiner.
+    # The interface that the combiner calls.
 
     async def read(self, deadline: float) -> list[_PendingPublish]:
         return []
@@ -103,14 +103,14 @@ class EventPublisher:
     async def write(
         self, before: list[_PendingPublish], after: list[_PendingPublish], deadline: float
     ) -> None:
-        """Commit requests, and set their results."""
+        """Commit a batch of requests and set their results."""
         for part in in_batches(after, lambda request: request.records):
             try:
                 await self._commit(part, deadline)
             except MicroosError as error:
                 for request in part:
                     if isinstance(error, RejectedError) and len(part) > 1:
-                        # One of them was rejected. The others are not to blame.
+                        # Retry individually, so that one rejected request doesn't fail the others.
                         await self.write([], [request], deadline)
                     else:
                         request.result = copy(error)

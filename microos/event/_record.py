@@ -1,4 +1,4 @@
-"""A durable event, as programs read it and as the log keeps it."""
+"""Durable events, in the form that applications see and the form that the log stores."""
 
 from typing import Annotated, Any, Generic, TypeVar
 
@@ -14,73 +14,86 @@ from microos.event._topic import DEAD_LETTER_SUFFIX
 T = TypeVar("T")
 
 PARTITIONS = 64
-"""Shares in which a group handles its events. It never changes for an existing cluster."""
+"""The number of partitions in a consumer group. It must never change for an existing cluster."""
 
-# Metadata of dead letters, and of events that were published again.
+# Metadata keys of dead letters, and of the events that `Events.retry` republishes.
 FAILED_GROUP = "microos.group"
-"""The group that has failed to handle the event. No other group gets it again."""
+"""The group that failed to handle the event, and the only one that receives it again."""
 
 FAILED_REASON = "microos.reason"
 FAILED_ATTEMPTS = "microos.attempts"
 FAILED_ID = "microos.id"
-"""The id of the event that the group has failed to handle."""
+"""The id of the original event."""
 
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 
 
 class Event(msgspec.Struct, Generic[T], frozen=True):
-    """A durable event."""
+    """A durable event: its value, along with what the log records about it.
+
+    Searches and subscriptions return events, and a durable handler receives one if it declares a
+    second parameter of this type.
+
+    Example:
+        >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
+        'o-1'
+        >>> (event,) = await node.event.search("order.placed")
+        >>> event.topic, event.key, event.value
+        ('order.placed', 'o-1', 995)
+    """
 
     topic: str
     value: T
     key: str
-    """Events with the same key are handled in order."""
+    """The partition key, or an empty string. Events with the same key are handled in order."""
     id: str
-    """Unique in its topic, but a dead letter that is published again has the id of its event. Use
-    it to recognize an event that is handled again."""
+    """The id that the publisher chose, or else one derived from `position`. Use it to detect
+    redeliveries. It is unique within the topic, except that a retried dead letter keeps the id of
+    the original event.
+    """
     time: float
-    """When it was published, on the clock of its publisher [s since 1970]."""
+    """When the event was published, in Unix time according to the publisher's clock."""
     origin: str
-    """The service or node that published it."""
+    """The name of the service or node that published the event."""
     position: int
-    """Its place in the log. Later events have higher ones."""
+    """The event's offset in the log. Positions increase monotonically, but may have gaps."""
     metadata: dict[str, str] = {}
     content_type: str = ""
-    """Empty for values that microos has encoded."""
+    """The media type of a pre-encoded value, or an empty string if microos encoded it."""
     trace: str = ""
-    """The id of the trace in which it was published."""
+    """The hexadecimal id of the trace in which the event was published."""
     span: str = ""
-    """The id of its span in that trace."""
+    """The hexadecimal id of the publishing span in that trace."""
     attempt: int = 1
-    """How often a group has begun to handle it."""
+    """The number of this delivery attempt within the consumer group, starting at 1."""
 
 
 class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An event in the log. Its position is kept beside it."""
+    """An event as it is encoded in the log. Its position is stored separately."""
 
     topic: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.EVENT_STRING_LENGTH)]
     key: _Text
     id: _Text
-    """Empty if the publisher gave none. The position then serves as the id."""
+    """Empty if the publisher didn't supply one, in which case the position serves as the id."""
     time: Annotated[int, msgspec.Meta(ge=0, lt=1 << 57)]
-    """[µs since 1970]. The limit is before the year 10000, so it can be shown as a date."""
+    """Unix time in microseconds. The bound is before the year 10000, so it is a valid date."""
     origin: _Text
     data: Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_MAX)]
-    """The value in MessagePack, or the publisher's own bytes if there is a content type."""
+    """The value as MessagePack or, if there is a content type, the publisher's own bytes."""
     content_type: _Text = ""
     metadata: Annotated[
         dict[_Text, _Text], msgspec.Meta(max_length=limits.EVENT_METADATA_PAIRS)
     ] = {}
     span: Annotated[bytes, msgspec.Meta(max_length=limits.KIB)] = b""
-    """Of the publisher (`rpc/messages.py`)."""
+    """The publisher's span context (see `rpc/messages.py`)."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A record and its place in the log."""
+    """An encoded `EventRecord` and its position in the log."""
 
     position: int
     key: int
-    """`key_hash` of the record."""
+    """The `key_hash` of the record."""
     record: bytes
 
 
@@ -88,38 +101,41 @@ decode_record: Decoder[EventRecord] = Decoder(EventRecord)
 
 
 def key_hash(key: str, position: int) -> int:
-    """Return 32 bits that decide order and partition. Events without a key are all different."""
+    """Return the 32-bit hash used for ordering and partitioning.
+
+    Events without a key are hashed by position, so they aren't ordered relative to each other.
+    """
     return (xxh3(key.encode()) if key else position) & 0xFFFF_FFFF
 
 
 def id_of(record: EventRecord, position: int) -> str:
-    """Return the id of an event, as programs see it."""
+    """Return the id of an event as the application sees it."""
     return original_id(record) or record.id or f"{position:x}"
 
 
 def original_id(record: EventRecord) -> str:
-    """Return the id of the event that this one repeats after its dead letter, or an empty text."""
+    """Return the original event's id if this is a retried dead letter, or else an empty string."""
     return "" if record.topic.endswith(DEAD_LETTER_SUFFIX) else record.metadata.get(FAILED_ID, "")
 
 
 def media_type(content_type: str) -> str:
-    """Return a content type without its parameters."""
+    """Normalize a content type by lowercasing it and stripping its parameters."""
     return content_type.partition(";")[0].strip().lower()
 
 
 def is_json(kind: str) -> bool:
-    """Return whether values of a media type are JSON."""
+    """Return whether a media type denotes JSON."""
     return kind == "application/json" or kind.endswith("+json")
 
 
 def packed_value(record: EventRecord, of: Any = Any) -> bytes:
-    """Return the value in MessagePack, as handlers get it.
+    """Return a record's value as MessagePack, ready to be passed to a handler.
 
     Args:
-        of: The type of the value. `bytes` keeps text from being decoded.
+        of: The type that the handler expects. With `bytes`, text media types aren't decoded.
 
     Raises:
-        ValueError: It is not what its content type says, or MessagePack cannot carry it.
+        ValueError: If the data doesn't match its content type, or MessagePack can't represent it.
     """
     if not record.content_type:
         return record.data
@@ -129,17 +145,17 @@ def packed_value(record: EventRecord, of: Any = Any) -> bytes:
             return encode_in_order(msgspec.json.decode(record.data))
         is_text = kind.startswith("text/") and of is not bytes
         return encode(record.data.decode() if is_text else record.data)
-    except (*DECODE_ERRORS, OverflowError) as error:  # JSON may have integers of any size.
+    except (*DECODE_ERRORS, OverflowError) as error:  # JSON integers can be arbitrarily large.
         raise ValueError(f"cannot read it as {kind}: {error}") from error
 
 
 def has_json(record: EventRecord) -> bool:
-    """Return whether the publisher has encoded the value of a record as JSON."""
+    """Return whether the publisher supplied the value as JSON."""
     return is_json(media_type(record.content_type))
 
 
 def decode_event(found: StoredEvent, codec: Codec[T]) -> Event[T]:
-    """Return an event. If any type is allowed, a value that is damaged is returned as bytes.
+    """Decode a stored event. If the codec is untyped, a malformed value is returned as bytes.
 
     Raises:
         RejectedError: If the value is not of the codec's type.
@@ -161,7 +177,7 @@ def decode_event(found: StoredEvent, codec: Codec[T]) -> Event[T]:
 
 
 def event_of(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:
-    """Return the event of a record, with this value."""
+    """Build an `Event` from a record and its decoded value."""
     return Event(
         record.topic,
         value,

@@ -1,14 +1,14 @@
-"""The events of the cluster in a Redis stream, for more events than one Raft log can carry.
+"""An event store on a Redis stream, for more throughput than a single Raft log can sustain.
 
-    publish ─▶ script: known id? ─ yes ▶ its position        one stream per cluster
+    publish ─▶ script: duplicate id? ─ yes ▶ position of the original    one stream per cluster
                           │ no
                           └▶ XADD, and XTRIM once per second
-    read    ◀─ XRANGE in pages, selected by this node; XREAD waits for the next event
+    read    ◀─ XRANGE in pages, filtered by this node; XREAD waits for the next event
 
-A position is the id of an entry in one number: 42 bits for the time [ms] and 21 bits for the number
-within it. The groups of subscribers stay in the Raft log (`event/_group_machine.py`).
+A position packs a stream entry id into one integer: 42 bits of milliseconds and a 21-bit sequence
+number. Consumer groups stay in the Raft log (`event/_group_machine.py`).
 
-The client of Redis blocks, so it runs in threads.
+The Redis client is blocking, so it runs in worker threads.
 """
 
 from __future__ import annotations
@@ -80,29 +80,32 @@ if oldest then
 end
 return {positions, repeated}
 """
-"""Adds the records whose ids are new. The key of a record without an id is that of the stream.
+"""A script that appends the records whose ids are new. A record without an id passes the stream's
+key in place of its own.
 
-Each entry contains the bytes of all records up to it, so the size of the stream is a difference."""
+Each entry stores a running byte count, so the size of the stream is a simple difference.
+"""
 
 READ_COUNT = 100
-"""Events that are read at once. A stream keeps as many together."""
+"""The number of events per `XRANGE`, which matches the size of a node in a Redis stream."""
 
 CLOCK_SKEW_MAX = 3600.0
-"""How far the clock of a publisher may be ahead of that of Redis [s]. A search by time begins this
-much earlier."""
+"""Seconds by which a publisher's clock may be ahead of the Redis server's. A search by time starts
+this much earlier.
+"""
 
 TIMEOUT = 5.0
-"""Longest wait for a connection, and for an answer [s]."""
+"""Seconds to wait for a connection, and then for a response."""
 
 BLOCK = 1000
-"""Longest wait for an event in one request [ms]."""
+"""Milliseconds that one `XREAD` blocks waiting for an event."""
 
 THREADS = 32
-"""Most requests of this node at once. Others wait."""
+"""The maximum number of concurrent requests from this node. Further requests queue."""
 
 
 class _RedisPublish(msgspec.Struct, eq=False):
-    """Some events to store together."""
+    """The records and the outcome of one call to `publish`."""
 
     records: Sequence[bytes]
     is_sent: bool = False
@@ -111,10 +114,10 @@ class _RedisPublish(msgspec.Struct, eq=False):
 
 
 class RedisLog:
-    """Uses one stream of a Redis server."""
+    """An `EventStore` backed by a single Redis stream."""
 
     def __init__(self, kernel: Kernel) -> None:
-        import redis  # Only nodes that use it have installed it. `settings.py` checks that.
+        import redis  # An optional dependency; `settings.py` checks that it is installed.
         from redis.backoff import NoBackoff
         from redis.retry import Retry
 
@@ -125,22 +128,22 @@ class RedisLog:
             kernel.settings.event.backend,
             socket_timeout=TIMEOUT,
             socket_connect_timeout=TIMEOUT,
-            retry=Retry(NoBackoff(), 0),  # Callers learn at once that Redis cannot be reached.
+            retry=Retry(NoBackoff(), 0),  # Fail fast if Redis is unreachable.
         )
-        # In a Redis Cluster, keys with the same text in braces are on one server.
+        # The braces are a hash tag, which makes Redis Cluster put all the keys on one server.
         prefix = f"{{microos:{kernel.settings.cluster}}}:events"
         self._stream, self._state, self._ids = prefix, f"{prefix}:state", f"{prefix}:id"
         self._limiter = trio.CapacityLimiter(THREADS)
         self._requests: deque[_RedisPublish] = deque()
-        """Events that are not sent yet."""
+        """The requests that haven't been sent yet."""
         self._is_sending = False
         self._newest = 0
         """The highest position that this node has seen."""
         self._changed = trio.Event()
         self._is_waiting = False
-        """Whether a request waits for the next event."""
+        """Whether a blocking `XREAD` is in flight."""
         self._is_lost = False
-        """Whether the last request has failed."""
+        """Whether the last request failed, so that an outage is logged only once."""
 
     # Publishing.
 
@@ -148,9 +151,9 @@ class RedisLog:
         """See `EventStore`.
 
         Raises:
-            UnavailableError: Nothing was stored, because Redis cannot be reached.
-            UncertainError: The events may have been stored.
-            RejectedError: Redis refuses them, for example because its memory is full.
+            UnavailableError: If Redis is unreachable. Nothing was stored.
+            UncertainError: If the events may or may not have been stored.
+            RejectedError: If Redis rejects them, for example because it is out of memory.
         """
         request = _RedisPublish(records)
         self._requests.append(request)
@@ -175,7 +178,7 @@ class RedisLog:
         return request.result
 
     async def _send(self) -> None:
-        """Send all requests, those together that have come in the meantime."""
+        """Drain the request queue, pipelining whatever accumulates during each round trip."""
         while self._requests:
             requests, size = [], 0
             while self._requests and size < limits.EVENT_BATCH_BYTES:
@@ -194,7 +197,7 @@ class RedisLog:
 
     def _publish(self, requests: Sequence[_RedisPublish]) -> None:
         pool = self._client.connection_pool
-        # This connects if necessary. So later errors mean that the requests may have been sent.
+        # This connects if necessary, so after any later error the requests may have been sent.
         connection = pool.get_connection()
         left = deque(requests)
         try:
@@ -227,7 +230,7 @@ class RedisLog:
         """See `EventStore`.
 
         Raises:
-            RejectedError: There are quotas.
+            RejectedError: If the command sets quotas, which this store doesn't support.
         """
         if command.quotas:
             raise RejectedError(
@@ -261,7 +264,7 @@ class RedisLog:
         """See `EventStore`.
 
         Raises:
-            UnavailableError: Redis cannot be reached.
+            UnavailableError: If Redis is unreachable.
         """
         after = max(after, _start_position(selection))
         while True:
@@ -305,7 +308,7 @@ class RedisLog:
         return EventPage(tuple(found), self._newest)
 
     async def _load(self, first: int, last: int, *, reverse: bool = False) -> EventChunk:
-        """Return the first events between two positions, or with `reverse` the last ones."""
+        """Return the first page of events between two positions, or the last with `reverse`."""
         chunk = await self._run(partial(self._read, _entry_id(first), _entry_id(last), reverse))
         if len(chunk):
             self._newest = max(self._newest, chunk.bounds[1])
@@ -321,13 +324,13 @@ class RedisLog:
         for entry, fields in entries:
             position, data = _position(entry), fields[b"record"]
             record = decode_record(data)
-            # The low bits of positions are mostly 0, so they would all give the same partition.
+            # The low bits of a position are usually 0, so hash it to spread over the partitions.
             key = key_hash(record.key or f"{position:x}", position)
             chunk.add(record.topic, StoredEvent(position, key, data))
         return chunk
 
     async def _wait(self, after: int, until: float) -> None:
-        """Wait for an event after a position, at most about a second."""
+        """Wait up to about a second for an event after a position."""
         if not self._is_waiting:
             self._is_waiting = True
             self._kernel.tasks.spawn(partial(self._wait_for_all, after))
@@ -335,12 +338,12 @@ class RedisLog:
             await self._changed.wait()
 
     async def _wait_for_all(self, after: int) -> None:
-        """Wait for an event in one request for all readers. Then let them read."""
+        """Block in a single `XREAD` on behalf of all readers, and then wake them."""
         streams = {self._stream: _entry_id(after)}
         try:
             await self._run(partial(self._client.xread, streams, count=1, block=BLOCK))
         except MicroosError:
-            pass  # The next request of each reader fails too.
+            pass  # Each reader gets the error from its own next request.
         finally:
             self._is_waiting = False
             self._changed.set()
@@ -349,7 +352,7 @@ class RedisLog:
     # Requests.
 
     async def _run(self, function: Callable[[], R]) -> R:
-        """Run a function that blocks in a thread, and convert its errors."""
+        """Run a blocking Redis call in a worker thread, and translate its exceptions."""
         try:
             result = await trio.to_thread.run_sync(
                 function, abandon_on_cancel=True, limiter=self._limiter
@@ -386,17 +389,17 @@ def _uncertain(why: str, reason: str) -> UncertainError:
 
 
 def _position(entry: bytes) -> int:
-    """Return the position of an entry of the stream."""
+    """Convert a stream entry id to a position."""
     ms, _, number = entry.partition(b"-")
     return int(ms) << NUMBER_BITS | int(number)
 
 
 def _entry_id(position: int) -> str:
-    """Return the id of the entry at a position."""
+    """Convert a position to a stream entry id."""
     return f"{position >> NUMBER_BITS}-{position & (1 << NUMBER_BITS) - 1}"
 
 
 def _start_position(selection: EventFilter) -> int:
-    """Return a position before all selected events."""
+    """Return a position that precedes every event that can match the filter."""
     ms = int(max(0.0, selection.since - CLOCK_SKEW_MAX) * 1000)
     return min(ms << NUMBER_BITS, POSITION_MAX - 1)

@@ -1,4 +1,4 @@
-"""The events of the cluster on a node without a log: a member publishes and reads for it."""
+"""The event store of a node without a log, which publishes and reads through a member."""
 
 from __future__ import annotations
 
@@ -15,21 +15,18 @@ from microos.event._store import READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.rpc.messages import LONG_POLL
 
 RESPONSE_TIMEOUT = 60.0
-"""Longest wait for an answer, beside the wait for an event [s]. A member may have to read all files
-for it."""
+"""Seconds to wait for a response, on top of any long-poll wait. To serve a request, the member may
+have to read all of its chunk files.
+"""
 
 RETRY_DELAY = 0.1
-"""Before another member is asked [s]."""
+"""Seconds to wait before trying another member."""
 
 _decode: Decoder[EventPage] = Decoder(EventPage)
 
 
 class RemoteLog:
-    """Uses the log of the member that this node follows.
-
-    Args:
-        publisher: Of this node.
-    """
+    """An `EventStore` that reads from the member that this node follows."""
 
     def __init__(self, kernel: Kernel, publisher: EventPublisher) -> None:
         self._kernel = kernel
@@ -66,14 +63,14 @@ class RemoteLog:
         return await self._ask(request)
 
     async def _ask(self, request: ReadEventsRequest) -> EventPage:
-        """Ask a member, and others if it fails.
+        """Send a request to a member, failing over to others.
 
         Raises:
-            MicroosError: No member has answered in time.
+            MicroosError: If no member responds in time.
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         flags = LONG_POLL if request.wait else 0
-        # The followed member has all that this node has published or read before.
+        # The followed member has everything that this node has already published or read.
         member = self._kernel.log.followed
         while True:
             try:

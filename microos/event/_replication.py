@@ -1,13 +1,13 @@
-"""Replicates the closed chunks that a snapshot only names.
+"""Replication of closed chunks, which snapshots refer to but don't contain.
 
     new node        ── which chunks do you hold? ─▶ every node with a log
                     ◀─ the chunks that it lacks ──  then it is ready
-    stopping node   ── which chunks do you hold? ─▶ the nodes that stay
+    stopping node   ── which chunks do you hold? ─▶ the remaining nodes
                     ◀─ their requests for chunks ─  until they hold all of its events
 
-Chunks are only ever pulled, so readiness and handover share one transfer. A chunk that no live
-node holds is reported and stops blocking readiness, but the node keeps looking for it, because its
-holder may return.
+Chunks are only ever pulled, so readiness and handover share one transfer mechanism. A chunk that no
+live node holds is reported and stops blocking readiness, but the node keeps looking for it, because
+its holder may return.
 
 A node counts as a holder only if its own response says that it isn't stopping. Of two nodes that
 stop together, at least one therefore hands over to a third.
@@ -41,10 +41,10 @@ from microos.event._machine import ClosedChunk, EventMachine
 from microos.gossip.members import GossipMember, MemberState
 
 CHUNK = "microos.event.chunk"
-"""Endpoint that returns the contents of a chunk file."""
+"""The endpoint that returns the contents of a chunk file."""
 
 HOLDINGS = "microos.event.holdings"
-"""Endpoint that returns `ChunkInventory`."""
+"""The endpoint that returns a node's `ChunkInventory`."""
 
 CHUNK_TIMEOUT = 10.0
 """Seconds to wait for one chunk."""
@@ -55,7 +55,7 @@ HOLDINGS_TIMEOUT = 2.0
 CONCURRENT_FETCHES = 4
 
 FETCH_BACKOFF = Backoff(0.25, CHUNK_TIMEOUT)
-"""Delay after a round that fetched nothing."""
+"""The backoff after a round that fetched nothing."""
 
 UNAVAILABLE_BACKOFF = Backoff(FETCH_BACKOFF.initial, 300.0)
 """Replaces `FETCH_BACKOFF` once chunks have been reported as unavailable."""
@@ -64,21 +64,21 @@ POLL_INTERVAL = 0.05
 """Seconds between a stopping node's requests for `ChunkInventory`."""
 
 REPLICAS = 3
-"""A stopping node waits for this many other replicas of each chunk, if enough nodes stay."""
+"""A stopping node waits for this many other replicas of each chunk, if enough nodes remain."""
 
 UNREACHABLE_AFTER = 60.0
 """Seconds without progress after which a live but unresponsive node no longer delays readiness."""
 
 
 class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
-    """The events that a node holds."""
+    """A node's report of which events it holds."""
 
     last: int
     """The position of its newest event."""
     lacking: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX + 1)]
     """The first position of each closed chunk that it has no replica of, in order."""
     declined: int
-    """It has no room in memory for the chunks that begin at or before this position."""
+    """It has no room in memory for the chunks that start at or before this position."""
     is_stopping: bool
     progress: tuple[int, int]
     """See `kernel.log.progress`."""
@@ -96,7 +96,7 @@ class EventsUnavailable(msgspec.Struct, frozen=True):
 
     chunks: int
     size: int
-    """In bytes."""
+    """The total size of the chunks in bytes."""
     advice: str = (
         "no reachable node holds these retained events; restart the nodes that had them with "
         "their data directories, or restore a backup"
@@ -127,7 +127,7 @@ class ChunkReplication:
         """The latest response of each node that was asked to take over."""
         self._unresponsive: set[NodeId] = set()
         self._catching_up: dict[NodeId, tuple[int, int]] = {}
-        """The furthest `ChunkInventory.progress` of each recipient while it was behind this node."""
+        """The furthest `ChunkInventory.progress` of each recipient while it lagged this node."""
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_holdings)
@@ -146,7 +146,7 @@ class ChunkReplication:
         self.wake()
 
     def _peers(self) -> list[GossipMember]:
-        """Return the other nodes that may hold events, including those that start or stop."""
+        """Return the other nodes that may hold events, including starting and stopping ones."""
         return [
             member
             for member in self._kernel.members.all()
@@ -202,7 +202,7 @@ class ChunkReplication:
             # One round proves nothing, because a chunk can move between two responses.
             if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
                 self._give_up(missing)
-            # Before the node has joined, it doesn't know all the nodes that it could ask.
+            # Until the node has joined, its list of peers is incomplete.
             may_give_up = self._has_joined and not self._storage_error
             stalled_since = min(stalled_since, now) if may_give_up else inf
             backoff = UNAVAILABLE_BACKOFF if self._unavailable else FETCH_BACKOFF
@@ -221,7 +221,7 @@ class ChunkReplication:
         self._unavailable = files
 
     async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:
-        """Return the holdings of those nodes that respond."""
+        """Return the inventories of the nodes that respond."""
         deadline = self._clock.now() + HOLDINGS_TIMEOUT
         body = encode(self._is_stopping)
         holdings: dict[NodeId, ChunkInventory] = {}
@@ -239,7 +239,7 @@ class ChunkReplication:
     async def _fetch_all(
         self, missing: Sequence[ClosedChunk], holdings: dict[NodeId, ChunkInventory]
     ) -> bool:
-        """Fetch chunks from the nodes that hold them; return whether any was stored."""
+        """Fetch chunks from the nodes that hold them, and return whether any were stored."""
         queue, sources, has_stored = iter(missing), dict(holdings), False
 
         async def work() -> None:
@@ -268,7 +268,7 @@ class ChunkReplication:
         return has_stored
 
     async def fetch(self, closed: ClosedChunk) -> bytes | None:
-        """Return a chunk's file from any other node, or None if no node sends it."""
+        """Fetch a chunk's file from any other node, or return None if none can supply it."""
         peers = self._peers()
         self._random.shuffle(peers)
         for member in sorted(peers, key=lambda member: member.state):
@@ -290,7 +290,8 @@ class ChunkReplication:
     # Handing over.
 
     async def _include_last_events(self) -> None:
-        # Other nodes may publish forever, so the end moves only once, after application code.
+        # Other nodes may publish forever, so extend the handover only once, after the application
+        # has stopped.
         if self._handover_end is not None:
             self._handover_end = self._machine.last
 
@@ -325,7 +326,7 @@ class ChunkReplication:
                     candidates += 1
                     is_able = advert.has_log and advert.writable
                     expected += is_able and node_id not in self._unresponsive
-            # A node that is in trouble is only waited for if it is the chunk's last chance.
+            # Wait for an unhealthy node only if the chunk would otherwise be lost.
             remaining += max(0, min(REPLICAS - holders, expected)) or (
                 not holders and candidates > 0
             )
@@ -343,7 +344,7 @@ class ChunkReplication:
         )
 
     def _unclaimed(self, held: Sequence[ClosedChunk]) -> HandoverBacklog | None:
-        """Return the application's events if they disappear with the last nodes."""
+        """Report the application's events if they are about to be lost with the last nodes."""
         chunks: list[EventChunk | ClosedChunk] = [*held, self._machine.open]
         count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
         if not count or self._kernel.log.is_durable():
@@ -360,7 +361,7 @@ class ChunkReplication:
         )
 
     async def _poll_recipients(self) -> None:
-        """Keep track of what the remaining nodes hold, until this node ends."""
+        """Keep track of what the remaining nodes hold, until this node exits."""
         while self._kernel.log.is_local:
             nodes = [
                 member.node_id

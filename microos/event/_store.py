@@ -1,10 +1,10 @@
-"""The interface of the stores of durable events: the log of the cluster, or Redis.
+"""The interface that all durable event stores implement.
 
-| store | used by | events are in |
+| store | used by | keeps events in |
 |---|---|---|
-| `log.EventLog` | members | the Raft log, and files of this node |
-| `remote.RemoteLog` | nodes without a log | the log of a member, which answers for it |
-| `redis.RedisLog` | all nodes, if `event.backend` is set | a Redis stream |
+| `_log.EventLog` | members | the Raft log and this node's chunk files |
+| `_remote.RemoteLog` | nodes without a log | the log of a member, reached by RPC |
+| `_redis.RedisLog` | all nodes, if `event.backend` is set | a Redis stream |
 """
 
 from __future__ import annotations
@@ -22,70 +22,71 @@ from microos.event._record import StoredEvent
 T = TypeVar("T")
 
 READ = "microos.event.read"
-"""Endpoint of members: answers `ReadEventsRequest` with a `EventPage`."""
+"""The endpoint on which members respond to a `ReadEventsRequest` with an `EventPage`."""
 
 READ_WAIT = 30.0
-"""Longest wait for events in one request [s]."""
+"""The maximum number of seconds that one long poll waits for events."""
 
 
 class EventPage(msgspec.Struct, frozen=True, array_like=True):
-    """Events that were read together."""
+    """The events that one read or search returned."""
 
     events: tuple[StoredEvent, ...]
     position: int
-    """All selected events up to here are in this page or an earlier one."""
+    """Every matching event up to this position is in this page or an earlier one."""
     missing: int = 0
-    """Chunks that no node could send. Their events are left out."""
+    """The number of chunks that were skipped because no node could supply them."""
 
 
 class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """`EventStore.read` or `EventStore.search` of a node without a log."""
+    """An `EventStore.read` or `EventStore.search` on behalf of a node without a log."""
 
     selection: EventFilter
     after: int | None = None
-    """None: it is a search."""
+    """The position to read after, or None for a search."""
     wait: Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)] = 0.0
-    """[s]"""
+    """Seconds to wait if there are no matching events yet."""
     limit: Annotated[int, msgspec.Meta(ge=0)] = 0
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0
     reverse: bool = False
 
 
 class EventStore(Protocol):
-    """Keeps events in one order."""
+    """A totally ordered log of events."""
 
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
-        """Append encoded `Record`s, all or none.
+        """Atomically append encoded `EventRecord`s.
 
         Raises:
-            MicroosError: As `kernel.log.execute`; `LimitError`: a topic has reached its quota.
+            LimitError: If a topic has reached its quota.
+            MicroosError: Any error of `kernel.log.execute`.
         """
 
     async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
-        """Change how long and how many events are kept; return the values that apply now."""
+        """Update the retention policy and return the result."""
 
     async def end(self) -> int:
         """Return the position of the newest event."""
 
     async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
-        """Return the next selected events after a position.
+        """Return the next matching events after a position.
 
         Args:
-            until: If there is none, wait for one until then, on the node's clock [s].
+            until: How long to wait if there are none yet, as a deadline on the node's clock.
         """
 
     async def search(
         self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
     ) -> EventPage:
-        """Return events in the order of the log, or in the reverse order.
+        """Return up to `limit` matching events in log order, or newest first with `reverse`.
 
         Args:
-            offset: Number of selected events to leave out.
+            offset: The number of matching events to skip.
         """
 
 
 def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
-    """Yield the items in groups whose records fit into one call of `EventStore.publish`."""
+    """Split `items` into batches whose records fit into one `EventStore.publish` call."""
     part: list[T] = []
     count = size = 0
     for item in items:

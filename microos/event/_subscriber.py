@@ -1,22 +1,23 @@
-"""Durable subscribers: members of groups, each with a handler of this node.
+"""The consumers on this node, each of which runs one durable handler in its consumer group.
 
-    `_group_machine.py`  who owns which partition     ─┐
-    `_store.py`          the events                    ├─▶ `_consumer.py` ─▶ handler
-    progress            ◀── every 0.1 s ──────────────┘
+    `_group_machine.py`  partition assignment  ─┐
+    `_store.py`          events                 ├─▶ `_consumer.py` ─▶ handler
+    offset commits      ◀── every 0.1 s ───────┘
 
-A membership belongs to a session, like a lock. If the session is lost, the handlers are cancelled,
-because another member may already have their events. The node then joins again.
+Like a lock, group membership is tied to a session. If the session is lost, the handlers are
+cancelled, because their events may already have gone to another consumer, and the node rejoins.
 
-A partition is given back only once its handlers have really ended, threads included. A stopping
+A partition is released only once its handlers have really ended, threads included. A stopping
 node lets them finish within its grace period (`_cluster/shutdown/leases.py`). It counts none of
 their attempts from then on, because the shutdown may be what makes them fail.
 
-While the rules of access forbid a topic of the group to this program, the node is no member. With
-wildcards, it leaves out the events that it may not read.
+A consumer stays out of its group while the authorization policy denies it one of the group's
+topics. With wildcard patterns, it skips the individual events that it isn't allowed to read.
 
-A session doesn't show that its node can still read events: a full or hanging disk stops the node
-from applying the log, but not from renewing leases. So the node probes the log and the store. While
-that fails, its consumers leave their groups through the leader, which doesn't need the local disk.
+A live session doesn't prove that its node can still read events: a full or hanging disk stops the
+node from applying the log, but not from renewing leases. The node therefore probes the log and the
+store. While that fails, its consumers leave their groups through the leader, which doesn't involve
+the local disk.
 """
 
 from __future__ import annotations
@@ -76,21 +77,22 @@ from microos.raft.composite import MachineRestored
 from microos.rpc.messages import JSON
 
 COMMIT_INTERVAL = 0.1
-"""Shortest time between two reports of progress, unless one is urgent [s].
+"""The minimum number of seconds between offset commits, unless one is urgent.
 
-After a crash, the events of this time are handled again."""
+Events that were handled within this window before a crash are redelivered.
+"""
 
 TIMEOUT = 5.0
-"""For a command [s]."""
+"""Seconds to wait for a command to be committed."""
 
 MISSING_WAIT = 60.0
-"""Longest wait for older events that no node can send [s]. Then the group goes on without them."""
+"""Seconds that a consumer waits for events that no node can supply, before it skips them."""
 
 RETRY_DELAY = 1.0
-"""Before a failed step is repeated [s]."""
+"""Seconds to wait before retrying a failed step."""
 
 PROBE_INTERVAL = 5.0
-"""Seconds between two checks that this node can read new events."""
+"""Seconds between checks that this node can read new events."""
 
 PROBE_TIMEOUT = 5.0
 """A node that can't read the newest events within this many seconds gives up its partitions."""
@@ -111,7 +113,7 @@ class ConsumersResumed(msgspec.Struct, frozen=True):
 
 
 class EventsExpired(msgspec.Struct, frozen=True):
-    """Events were removed from the log before a group has handled them."""
+    """The retention policy removed events before a consumer group had handled them."""
 
     _logged_as = ("warning", "events_expired")
 
@@ -121,21 +123,21 @@ class EventsExpired(msgspec.Struct, frozen=True):
 
 
 class GroupCreated(msgspec.Struct, frozen=True):
-    """This node has created a group."""
+    """This node created a consumer group."""
 
     _logged_as = ("info", "group_created")
 
     group: str
     backlog: int
-    """How many retained events the group handles before it gets to new ones."""
+    """The group's initial lag: how many retained events it has to handle before new ones."""
 
 
 class ConsumerGroups:
-    """The groups of the cluster, and the members that this node has in them.
+    """Ties the cluster's consumer groups to the consumers that run on this node.
 
     Args:
         name: The name of this node.
-        publish_dead_letter: Publishes the dead letter of a group.
+        publish_dead_letter: Called with a group name and a dead letter to publish.
     """
 
     def __init__(
@@ -167,12 +169,12 @@ class ConsumerGroups:
                 member.notify()
 
     async def wait_joined(self) -> None:
-        """Wait until the handlers of this node will get all further events."""
+        """Wait until every consumer on this node has joined its group or been rejected."""
         for member in self.members:
             await member.has_joined.wait()
 
     def waiting(self) -> list[str]:
-        """Return the handlers of this node that have not joined their group yet."""
+        """Return the names of the handlers that haven't joined their group yet."""
         return [member.declared.name for member in self.members if not member.has_joined.is_set()]
 
     async def _watch(self) -> None:
@@ -195,7 +197,7 @@ class ConsumerGroups:
     async def _probe(self) -> str:
         """Return an empty string once this node can read the newest events, or else why it can't.
 
-        A failure always takes `PROBE_TIMEOUT`.
+        A failed probe always takes `PROBE_TIMEOUT`.
         """
         clock = self.kernel.runtime.clock
         why = ""
@@ -215,7 +217,7 @@ class ConsumerGroups:
         )
 
     async def expired(self, chunk: EventChunk) -> None:
-        """Report the events of a removed chunk that groups have not handled."""
+        """Report, for each group, the unhandled events in a chunk that retention has removed."""
         for name, group in list(self.machine.groups.items()):
             await trio.lowlevel.checkpoint()  # Counting takes up to 10 ms.
             count = group.unhandled(chunk)
@@ -229,15 +231,15 @@ class ConsumerGroups:
                 self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
 
     def add(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
-        """Let a handler take part once the node starts.
+        """Register a durable handler, which joins its group when the node starts.
 
         Raises:
-            ValueError: Another handler of the group has other topics.
+            ValueError: If another handler in the same group has different topics.
         """
         for member in self.members:
             other = member.declared
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
-                # Each event goes to one of them, and the wrong one would leave it out.
+                # Each event goes to only one of them, and the wrong one would skip it.
                 raise ValueError(
                     f"{declared.name} and {other.name} are in group {declared.group!r}, but have "
                     "different topics; choose another group for one of them, or declare one "
@@ -253,7 +255,7 @@ class ConsumerGroups:
 
 
 class GroupConsumer:
-    """One handler of this node as a member of its group."""
+    """Drives a `ConsumerCore` for one durable handler on this node."""
 
     def __init__(
         self, groups: ConsumerGroups, declared: DurableSubscription, subscriber: MessageSubscriber
@@ -268,32 +270,34 @@ class GroupConsumer:
         self._selection = EventFilter(declared.patterns)
         self._changed = trio.Event()
         self._is_assigned = False
-        """Whether the partitions of the core are those of the replicated state."""
+        """Whether the core's partitions are up to date with the replicated assignment."""
         self._progressed = trio.lowlevel.ParkingLot()
-        """Waits for progress to report."""
+        """Where the commit task waits for progress."""
         self._is_urgent = trio.lowlevel.ParkingLot()
-        """Waits for a reason to report it at once."""
+        """Where the commit task waits out `COMMIT_INTERVAL`, unless a commit becomes urgent."""
         self._has_room = trio.Event()
         self._reading = trio.CancelScope()
         self._reads_from: NodeId | None = None
-        """The member that this node followed when the current read began."""
+        """The member that this node was following when the current read started."""
         self._queued: set[int] = set()
-        """Positions of the deliveries that haven't reached the handler, for example because they
-        wait for a thread. The application's thread removes them."""
+        """The positions of deliveries that haven't reached the handler, for example because they
+        are waiting for a thread. They are removed from the application's thread.
+        """
         self.core: ConsumerCore | None = None
-        """None unless it is in its group, or joining it."""
+        """The core, or None unless this consumer is in its group or joining it."""
         self._can_read = True
         self._has_stalled = False
         """Whether the current membership must end because this node couldn't read new events. This
-        is final, because the local state may not reflect the partitions that it has given back."""
+        is final, because the local state may not reflect the partitions that it has released.
+        """
         self._leases = kernel.shutdown.leases
         self._attempts: dict[int, trio.CancelScope] = {}
-        """The attempts in progress, by the position of their event."""
+        """The attempts in progress, by event position."""
         self.has_joined = trio.Event()
-        """Also set if the group has refused this member. The reason is logged then."""
+        """Set once the consumer has joined, or once its rejection has been logged."""
 
     def notify(self) -> None:
-        """Look at the assignment and at the events again."""
+        """Wake the consumer to recheck its assignment and its pending events."""
         self._is_assigned = False
         self._changed.set()
 
@@ -303,13 +307,13 @@ class GroupConsumer:
         self.notify()
 
     def resume(self) -> None:
-        """Note that this node can read the newest events."""
+        """Record that this node can read the newest events."""
         self._can_read = True
         if self._reads_from != self._kernel.log.followed:
             self._reading.cancel()  # It may be waiting on a member that no longer gets events.
 
     async def run(self) -> None:
-        """Take part in the group until the node leaves."""
+        """Keep this consumer in its group, rejoining as needed, until the node stops."""
         refusal = ""
         self._leases.expect_release(self)
         while not self._leases.stopping.is_reached:
@@ -329,7 +333,7 @@ class GroupConsumer:
         self._leases.settle(self)
 
     def stop(self) -> None:
-        """Start no more handlers, and give back each partition as soon as it is idle."""
+        """Start no more handlers, and release each partition as soon as it is idle."""
         for position, scope in self._attempts.items():
             # `remove` is atomic, so either this or the handler's `on_start` fails.
             with suppress(KeyError):
@@ -338,10 +342,10 @@ class GroupConsumer:
         self.notify()
 
     async def _take_part(self, session: NodeSession) -> None:
-        """Be a member until the session is lost, or the node leaves.
+        """Join the group and consume until the session is lost or the node stops.
 
         Raises:
-            MicroosError: The group does not accept this member.
+            MicroosError: If the group rejects this consumer.
         """
         declared = self.declared
         require_read(self._kernel.access, declared.patterns)
@@ -372,7 +376,7 @@ class GroupConsumer:
         return not any(each.core and each.core.is_isolating for each in self._groups.members)
 
     async def _join(self, session: NodeSession) -> None:
-        """Join the group, and create it if it doesn't exist."""
+        """Join the group, creating it if it doesn't exist."""
         name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
         if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
             start = "latest"
@@ -384,13 +388,13 @@ class GroupConsumer:
         group = self._groups.machine.groups.get(name)
         member = session.id, self._number
         if group is None or group.member(member) is None:
-            return  # The session has ended, or this node has stalled and leaves again.
+            return  # The session has ended, or this node has stalled and is leaving again.
         self._selection = group.selection()
         if is_new and group.members[0][0] == member:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
     async def _log_backlog(self, after: int, end: int) -> None:
-        """Count and log the events of a new group between two positions."""
+        """Count and log a new group's events between two positions."""
         backlog = 0
         while after < end:
             try:
@@ -405,7 +409,7 @@ class GroupConsumer:
         self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
 
     async def _work(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
-        """Take part until the node leaves and all partitions are given back."""
+        """Dispatch events until the consumer must leave and has released all its partitions."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
             if not self._is_assigned:
@@ -416,12 +420,12 @@ class GroupConsumer:
                 await self._changed.wait()
 
     def _begin(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
-        """Start the handlers of all events that may begin now."""
+        """Start a task for every event that the core is ready to deliver."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
-        # A process that was suspended may get here before it is cancelled.
+        # A process that was suspended may get here before its cancellation is delivered.
         for item in [] if session.lost else core.take(self._clock.now()):
-            # An empty context, because the task of the previous handler may be starting this one.
+            # Use an empty context, because the previous handler's task may be starting this one.
             Context().run(nursery.start_soon, self._process, core, session, nursery, item)
         if core.waits_for_read:
             self._reading.cancel()
@@ -432,7 +436,7 @@ class GroupConsumer:
 
     @property
     def _must_leave(self) -> bool:
-        """Whether the node leaves, has stalled, or may no longer read the topics of the group."""
+        """Whether the node is stopping, has stalled or is no longer authorized for the topics."""
         try:
             require_read(self._kernel.access, self.declared.patterns)
         except UnauthorizedError:
@@ -456,18 +460,18 @@ class GroupConsumer:
         GroupMachine.unwrap(data)
 
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
-        """Compare the partitions of the core with those in the replicated state."""
+        """Reconcile the core's partitions with the replicated assignment."""
         owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
         in_doubt = any(owned[number].progress.crashes for number in new)
         end = None
-        # This task also gives partitions back, so a store that hangs must not block it.
+        # This task also releases partitions, so a store that hangs must not block it.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + TIMEOUT):
             end = await self._store.end() if in_doubt else 0
         if end is None:
             new, end = [], 0
-            self._clock.call_at(self._clock.now() + RETRY_DELAY, self.notify)  # Try again.
+            self._clock.call_at(self._clock.now() + RETRY_DELAY, self.notify)
         for number in [] if core.is_leaving else new:
             core.assign(owned[number].progress, end)
         for number in core.partitions:
@@ -505,10 +509,10 @@ class GroupConsumer:
                     core.offer(found)
                 core.read_until(page.position)
                 self._begin(core, session, nursery)
-                await trio.lowlevel.checkpoint()  # Let the handlers begin before the next read.
+                await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
 
     async def _report(self, core: ConsumerCore, session: NodeSession) -> None:
-        """Report the progress, at once if others wait for it."""
+        """Commit offsets periodically, or immediately if something is waiting for them."""
         number = 0
         while True:
             while not core.has_progress:
@@ -523,7 +527,7 @@ class GroupConsumer:
             try:
                 await self._submit(session, report)
             except MicroosError:
-                session.end("revoked")  # This cancels the membership.
+                session.end("revoked")  # This cancels `_consume`.
             core.reported()
             self.notify()
             for each in self._groups.members:
@@ -543,7 +547,7 @@ class GroupConsumer:
                 core.handled(item.found)
             else:
                 core.failed(item.found, item.why, self._clock.now(), for_good=True)
-        elif session.lost or self._leases.stopping.is_reached:  # Since this task was spawned.
+        elif session.lost or self._leases.stopping.is_reached:  # It began after the spawn.
             core.not_started(item.found, self._clock.now())
         else:
             error = await self._attempt(item, session)
@@ -574,7 +578,7 @@ class GroupConsumer:
             if self._attempts[position].cancelled_caught:
                 error = UnavailableError("the node stopped before the handler started")
             if error is not None:
-                # Neither the next attempt nor the next owner may run beside this one.
+                # Neither the next attempt nor the next owner may overlap with this attempt.
                 await activity.wait_ended()
                 if activity.was_interrupted:
                     # The application is probably exiting, in which case this isn't a failure.
@@ -587,13 +591,13 @@ class GroupConsumer:
             del self._attempts[position]
 
     async def _handle(self, delivery: EventDelivery) -> MicroosError | None:
-        """Run the handler; return the reason if it has not handled the event."""
+        """Run the handler. Return None on success, or else the error."""
         found, name, subscriber = delivery.found, self.declared.name, self._subscriber
         record = decode_record(found.record)
         if not record.topic.endswith(DEAD_LETTER_SUFFIX) and (
             record.metadata.get(FAILED_GROUP) not in (None, "", self.declared.group)
         ):
-            return None  # It was published again for another group.
+            return None  # This is another group's retried dead letter.
         access = self._kernel.access
         if access.guards_data and not access.allows("event.read", record.topic):
             return None
@@ -626,13 +630,13 @@ class GroupConsumer:
                 "`Service.on`"
             )
         except MicroosError as error:
-            # The traceback of a handler is in a line of its own, which does not name the event.
+            # The handler's traceback is logged separately, and doesn't identify the event.
             id = id_of(record, found.position)
             self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
             return error
 
     async def _store_dead_letter(self, letter: DeadLetter) -> bool:
-        """Publish a dead letter. Return False if that is left to the next owner."""
+        """Publish a dead letter. Return False if that has to be left to the next owner."""
         record = decode_record(letter.found.record)
         id = id_of(record, letter.found.position)
         self._report_failure(
@@ -640,7 +644,7 @@ class GroupConsumer:
             f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.why}",
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
-            return True  # It is kept already.
+            return True  # It is a dead letter already.
         is_refused = False
         while True:
             try:
@@ -666,14 +670,14 @@ def _arguments(
     subscriber: MessageSubscriber,
     endpoint: str,
 ) -> tuple[bytes, int]:
-    """Return the encoded arguments of a handler, and the flags of its call.
+    """Return the encoded arguments and the RPC flags for a call to the handler.
 
     Raises:
-        RejectedError: The value cannot be decoded.
+        RejectedError: If the event's value can't be decoded.
     """
     is_json = has_json(record)
     try:
-        if is_json:  # Only the handler's type can tell how to read JSON, such as base64 for bytes.
+        if is_json:  # Decoding depends on the handler's type: bytes are base64, for example.
             value = msgspec.json.decode(record.data, type=msgspec.Raw)
         else:
             value = msgspec.Raw(packed_value(record, subscriber.value_type))

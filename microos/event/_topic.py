@@ -1,13 +1,13 @@
-"""Topics of messages and events, and the patterns that select them.
+"""Topic names, and the wildcard patterns that match them.
 
-| pattern | selects |
+| pattern | matches |
 |---|---|
-| `order.placed` | this topic |
+| `order.placed` | exactly this topic |
 | `order.*` | `order.placed`, but not `order` or `order.placed.eu` |
-| `order.**` | `order` and all topics below it |
+| `order.**` | `order` and every topic below it |
 
-Topics below `microos` are selected only by patterns that begin with `microos.`, and those that end
-in `.dlq` only by patterns that end so, too.
+Wildcards don't match platform topics unless the pattern starts with `microos.`, nor dead letter
+topics unless it ends with `.dlq`.
 """
 
 from collections.abc import Sequence
@@ -20,24 +20,24 @@ from microos._base.arguments import require_str
 from microos._security.access import Authorizer
 
 PLATFORM_PREFIX = "microos."
-"""Topics of microos itself begin with it."""
+"""The prefix of platform topics, on which only microos itself publishes."""
 
 DEAD_LETTER_SUFFIX = ".dlq"
-"""Ends the topics of events that a group could not handle."""
+"""Appended to a topic to form the name of its dead letter topic."""
 
 
 ATTEMPTS = 20
-"""Default of `Service.on`. With the pauses between them, they take 14 minutes."""
+"""The default of `Service.on(attempts=...)`. With backoff, these attempts span 14 minutes."""
 
 Start = Literal["earliest", "latest"]
-"""Where a new group starts: at the oldest retained event, or after the newest one."""
+"""Where a new consumer group starts: at the oldest retained event, or after the newest one."""
 
 
 class DurableSubscription(msgspec.Struct, frozen=True):
-    """What `Service.on(durable=True)` declares."""
+    """The options of a handler that was declared with `Service.on(durable=True)`."""
 
     name: str
-    """Of its endpoint."""
+    """The name of the handler's endpoint."""
     patterns: tuple[str, ...]
     group: str
     attempts: int
@@ -47,11 +47,11 @@ class DurableSubscription(msgspec.Struct, frozen=True):
 
 
 def check_topic(topic: str) -> None:
-    """Check one topic, which is not a pattern.
+    """Validate a topic name, in which wildcards aren't allowed.
 
     Raises:
-        TypeError: It is no text.
-        ValueError: It has no words, is too long, or has a wildcard.
+        TypeError: If `topic` is not a string.
+        ValueError: If it has an empty segment or a wildcard, or is too long.
     """
     _check(topic, "a topic")
     if "*" in topic:
@@ -59,10 +59,10 @@ def check_topic(topic: str) -> None:
 
 
 def check_publishable(topic: str) -> None:
-    """Check a topic to which a program publishes.
+    """Validate a topic that the application wants to publish to.
 
     Raises:
-        TypeError, ValueError: As `check_topic`, or it belongs to microos.
+        TypeError, ValueError: As for `check_topic`, or if it is a platform topic.
     """
     check_topic(topic)
     if topic.startswith(PLATFORM_PREFIX):
@@ -73,12 +73,12 @@ def check_publishable(topic: str) -> None:
 
 
 def check_patterns(patterns: Sequence[str]) -> None:
-    """Check the patterns of a subscription.
+    """Validate the topic patterns of a subscription.
 
     Raises:
-        TypeError: One is no text.
-        ValueError: There are none or too many, or one has no words, is too long, or has a wildcard
-            within a word.
+        TypeError: If a pattern is not a string.
+        ValueError: If there are no patterns or too many, or if one is too long, has an empty
+            segment or has a wildcard inside a segment.
     """
     if not 0 < len(patterns) <= limits.TOPIC_PATTERNS:
         raise ValueError(
@@ -96,9 +96,9 @@ def check_patterns(patterns: Sequence[str]) -> None:
 
 
 def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
-    """Raise an UnauthorizedError if this program may not read one of these topics.
+    """Raise `UnauthorizedError` unless the caller may read all of the literal topics.
 
-    Wildcards select only topics that it may read.
+    Wildcard patterns aren't checked here, because their events are filtered one by one.
     """
     for pattern in patterns:
         if "*" not in pattern:
@@ -115,12 +115,12 @@ def _check(text: str, what: str) -> None:
 
 
 def topic_matches(pattern: str, topic: str) -> bool:
-    """Return whether a pattern selects a topic."""
+    """Return whether `topic` matches `pattern`."""
     before, wildcard, _ = pattern.partition("*")
     if not wildcard:
         return pattern == topic
     return (
-        topic.startswith(before.rstrip("."))  # Quickly excludes most topics.
+        topic.startswith(before.rstrip("."))  # A cheap test that rules out most topics.
         and (not topic.startswith(PLATFORM_PREFIX) or pattern.startswith(PLATFORM_PREFIX))
         and (not topic.endswith(DEAD_LETTER_SUFFIX) or pattern.endswith(DEAD_LETTER_SUFFIX))
         and _match(pattern.split("."), topic.split("."))
@@ -128,7 +128,7 @@ def topic_matches(pattern: str, topic: str) -> bool:
 
 
 def _match(pattern: Sequence[str], topic: Sequence[str]) -> bool:
-    # `ends[i]`: whether the words read so far match the first i words of the topic.
+    # `ends[i]` is true if the pattern so far matches the first i segments of the topic.
     ends = [True] + [False] * len(topic)
     for word in pattern:
         if word == "**":

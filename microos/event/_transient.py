@@ -1,17 +1,17 @@
-"""Transient messages: each goes directly to the nodes that have subscribed to its topic.
+"""Transient pub/sub: messages go directly to the nodes that subscribe to their topic.
 
-    publish ─▶ subscriptions in the member records ─▶ outbox of a node ─▶ call ─▶ handlers
-               one per group: a random member
+    publish ─▶ subscriptions in the member records ─▶ per-node outbox ─▶ call ─▶ handlers
+               one per group, chosen at random
 
-A message leaves at once if its node has confirmed all earlier ones. Else it leaves with the others
-that wait meanwhile. So many messages need few calls.
+Batching works like Nagle's algorithm. A message is sent immediately if its destination has
+acknowledged all earlier ones, and otherwise together with those that queue up in the meantime.
 
-A subscriber ignores messages that no rule allows to the service of their sender, also if its node
-has not checked them. It knows that service from the link.
+A subscriber drops messages that the policy doesn't allow the sending service to publish, so it
+doesn't depend on the sender having checked. The link identifies that service.
 
-A message is delivered at most once. It is lost if its subscriber stops, or is overloaded. The
-subscriber confirms a message when it arrives, so the publisher never waits for handlers. A node
-without a subscription receives nothing.
+Delivery is at most once: a message is lost if its subscriber stops or is overloaded. Subscribers
+acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
+subscription receive no traffic.
 """
 
 from __future__ import annotations
@@ -59,45 +59,55 @@ T = TypeVar("T")
 
 ENDPOINT = "microos.messages"
 SERVICE = "microos.subscriptions"
-"""Announces what `MessageBus.subscribe` has subscribed to."""
+"""The pseudo-service under which the subscriptions of `MessageBus.subscribe` are announced."""
 
 TIMEOUT = 5.0
-"""Longest wait for the confirmation of a message [s]."""
+"""Seconds to wait for a message to be acknowledged."""
 
 IN_FLIGHT_MAX = 512
-"""A publisher waits while a subscriber has not confirmed this many messages."""
+"""Publishers get backpressure while a node has this many unacknowledged messages."""
 
 BATCH_SIZE = 128
 BATCH_BYTES = 64 * limits.KIB
-"""With so many waiting messages, a call leaves before the last one is answered."""
+"""A batch that reaches either size is sent without waiting for the previous acknowledgement."""
 
 YIELD_EVERY = 64
-"""After this number of messages, other tasks of the publisher's program run."""
+"""A publisher yields to the application's other tasks once per this many messages."""
 
 WAIT_MAX = 0.05
-"""Longest such wait [s]. Until the subscriber answers again, nothing waits for it."""
+"""The maximum number of seconds that backpressure blocks a publisher. After that, no publisher
+waits for the node until it responds again.
+"""
 
 
 class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
-    """A message on its way to one subscription."""
+    """A message addressed to one subscription."""
 
     topic: str
     subscription: str
-    """The name that its node has announced."""
+    """The name under which the receiving node announced the subscription."""
     value: msgspec.Raw
     span: bytes = b""
-    """Of the publisher (`rpc/messages.py`); empty if no request has caused the message."""
+    """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
 
 
 class Message(msgspec.Struct, Generic[T], frozen=True):
-    """A message that a `MessageReader` has received."""
+    """A transient message, as yielded by a `MessageReader`.
+
+    Example:
+        >>> async with node.subscribe("price.*", type=int) as messages:
+        ...     receivers = await node.publish("price.book", 995)
+        ...     message = await anext(messages)
+        >>> message
+        Message(topic='price.book', value=995)
+    """
 
     topic: str
     value: T
 
 
 class MessageFailed(msgspec.Struct, frozen=True):
-    """A subscriber on this node has refused a message, or has failed to handle it."""
+    """A subscriber on this node rejected a message or failed to handle it."""
 
     _logged_as = ("warning", "message_failed")
 
@@ -107,47 +117,47 @@ class MessageFailed(msgspec.Struct, frozen=True):
 
 
 class MessageSubscriber(NamedTuple):
-    """A handler of `Service.on`."""
+    """A handler that was declared with `Service.on`."""
 
     handler: Handler
     takes_topic: bool
     takes_event: bool
-    """Whether its second argument is an `Event`."""
+    """Whether its second parameter is an `Event`."""
     timeout: float
-    """It is cancelled after this time [s]."""
+    """Seconds after which the handler is cancelled."""
     value_type: Any
-    """Of its first argument."""
+    """The type of its first parameter."""
 
 
 class _SubscriptionTarget(NamedTuple):
-    """One subscription of one node."""
+    """A subscription on a particular node."""
 
     node_id: NodeId
     name: str
     is_usable: bool
-    """Others are chosen only if no usable one is left."""
+    """Whether the instance is alive and not critical. Others are only used as a last resort."""
 
 
 _Waiting = tuple[MessageEnvelope, Sequence[_SubscriptionTarget]]
-"""A message, and the other members of its group."""
+"""A message, and the other subscribers in its group that it can fail over to."""
 
 NO_TARGETS: Sequence[_SubscriptionTarget] = ()
 
 
 class _MessageOutbox(msgspec.Struct, eq=False):
-    """The messages to one node that it has not confirmed."""
+    """The unacknowledged messages for one node."""
 
     node_id: NodeId
     waiting: list[_Waiting] = []
-    """Those that were not sent yet."""
+    """The messages that haven't been sent yet."""
     size: int = 0
-    """Their bytes."""
+    """The size of the unsent messages in bytes."""
     count: int = 0
-    """All messages."""
+    """The number of unacknowledged messages, whether sent or not."""
     calls: int = 0
-    """In flight."""
+    """The number of calls in flight."""
     is_slow: bool = False
-    """Whether publishers have waited for it in vain. Until it answers, none waits again."""
+    """Whether a publisher timed out waiting for room. None waits again until the node responds."""
 
 
 _decode: Decoder[list[MessageEnvelope]] = Decoder(
@@ -155,14 +165,14 @@ _decode: Decoder[list[MessageEnvelope]] = Decoder(
 )
 _decode_rejected: Decoder[list[int]] = Decoder(list[int])
 _array_1, _array_2 = b"\x91", b"\x92"
-"""MessagePack: the head of an array with 1 or 2 elements."""
+"""The MessagePack headers of arrays with one and two elements."""
 
 
 class MessageBus:
-    """Publishes and receives messages.
+    """Publishes and receives this node's transient messages.
 
     Args:
-        subscribers: Of `Service.on`, by endpoint.
+        subscribers: The handlers declared with `Service.on`, by endpoint name.
     """
 
     def __init__(
@@ -175,14 +185,16 @@ class MessageBus:
         self._discovery = discovery
         self._subscribers = subscribers
         self._readers: dict[str, _MessageInbox] = {}
-        """Of `subscribe`, by the name of their subscription."""
+        """The inboxes of open `MessageReader`s, by subscription name."""
         self._numbers = count(1)
         self._running: Counter[str] = Counter()
-        """By subscriber: messages that are being handled."""
+        """The number of messages that each subscriber is handling."""
         self._overloaded: dict[str, None] = {}
-        """Subscribers that refuse messages. This is logged once, until they accept one again."""
+        """The subscribers that are shedding load, so that each episode is logged only once."""
         self._targets: dict[str, tuple[tuple[_SubscriptionTarget, ...], ...]] = {}
-        """By topic: one tuple for each subscriber or group. Cache."""
+        """A cache of the targets of each topic, with one tuple per group or ungrouped
+        subscriber.
+        """
         self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
@@ -193,14 +205,14 @@ class MessageBus:
             "topic",
         )
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        # Registered after discovery, which must process the new members first.
+        # Registered after discovery, which must process membership changes first.
         kernel.members.on_change(self._targets.clear)
         self.access.on_change.append(self._check_readers)
 
     # Publishing.
 
     async def publish(self, topic: str, data: bytes) -> int:
-        """Send a message; return the number of subscribers and groups that it was sent to."""
+        """Send a message, and return the number of subscribers and groups that it was sent to."""
         receivers = self._targets.get(topic)
         if receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
@@ -219,7 +231,7 @@ class MessageBus:
             with recorder.span("publish", topic, durations=self._durations) as span:
                 await self._send_to_all(topic, packed, receivers, span._packed(0))
         else:
-            # The spans of a loop that publishes messages would replace those of all requests.
+            # Start no trace, or a publishing loop would evict the spans of real requests.
             began = recorder.now()
             await self._send_to_all(topic, packed, receivers, b"")
             self._durations.add(topic, "", recorder.now() - began)
@@ -232,7 +244,7 @@ class MessageBus:
         receivers: Sequence[Sequence[_SubscriptionTarget]],
         span: bytes,
     ) -> Awaitable[None]:
-        """Send a message; return the wait for nodes that have too many to confirm."""
+        """Send a message, and return an awaitable that applies backpressure."""
         full: Sequence[_MessageOutbox] = ()
         for targets in receivers:
             outbox = self._send(topic, value, targets, span)
@@ -244,7 +256,7 @@ class MessageBus:
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
     def send_copy(self, topic: str, value: bytes, span: bytes) -> None:
-        """Send a durable event to the subscribers of messages, without waiting for them."""
+        """Forward a durable event to transient subscribers, dropping it rather than waiting."""
         for targets in self._find_targets(topic):
             able = [target for target in targets if self._has_room(target.node_id)]
             if able:
@@ -253,19 +265,19 @@ class MessageBus:
                 self._kernel.runtime.counters["messages.lost"] += 1
 
     def _has_room(self, node_id: NodeId) -> bool:
-        """Return whether a node has confirmed enough messages to get another one."""
+        """Return whether a node is below its limit of unacknowledged messages."""
         outbox = self._outboxes.get(node_id)
         return outbox is None or outbox.count < IN_FLIGHT_MAX
 
     def _find_targets(self, topic: str) -> tuple[tuple[_SubscriptionTarget, ...], ...]:
-        """Return the subscriptions for a topic, those of one group together."""
+        """Return the subscriptions that match a topic, with those of each group in one tuple."""
         found = self._targets.get(topic)
         if found is None:
             alone: list[tuple[_SubscriptionTarget, ...]] = []
             groups: dict[str, list[_SubscriptionTarget]] = {}
             for instance in self._discovery.all_instances():
                 if not instance.reachable:
-                    continue  # It would receive nothing, and slow down its publishers.
+                    continue  # It would receive nothing, and only slow down its publishers.
                 for subscription in instance.subscriptions:
                     if any(topic_matches(pattern, topic) for pattern in subscription.patterns):
                         is_usable = instance.state == "alive" and instance.health != "critical"
@@ -285,7 +297,7 @@ class MessageBus:
     def _send(
         self, topic: str, value: msgspec.Raw, targets: Sequence[_SubscriptionTarget], span: bytes
     ) -> _MessageOutbox:
-        """Send a message to one of these subscriptions; return the outbox of its node."""
+        """Send a message to one of `targets`, and return the outbox of the chosen node."""
         target, others = targets[0], NO_TARGETS
         if len(targets) > 1:
             target = self._random.choice([t for t in targets if t.is_usable] or targets)
@@ -301,7 +313,7 @@ class MessageBus:
         return outbox
 
     def _flush(self, outbox: _MessageOutbox) -> None:
-        """Send the waiting messages of a node in one call."""
+        """Send an outbox's unsent messages in a single call."""
         batch, outbox.waiting, outbox.size = outbox.waiting, [], 0
         outbox.calls += 1
         self._kernel.calls.post(
@@ -316,7 +328,7 @@ class MessageBus:
     def _answered(
         self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome
     ) -> None:
-        """Process a confirmation. If a member of a group has refused a message, try another."""
+        """Process an acknowledgement, failing rejected messages over within their group."""
         outbox.calls -= 1
         outbox.count -= len(batch)
         failed: Iterable[_Waiting] = ()
@@ -343,7 +355,7 @@ class MessageBus:
         self._confirmed.unpark_all()
 
     async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
-        """Let other tasks run. Wait while nodes have too much to confirm, but not long."""
+        """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
         await trio.lowlevel.checkpoint()
         for outbox in full:
             if outbox.is_slow:
@@ -356,22 +368,22 @@ class MessageBus:
     # Receiving.
 
     def _receive(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
-        """Accept messages before they are handled. Return the numbers of those that are refused."""
+        """Acknowledge a batch before handling it. The response lists the rejected indexes."""
         refused = [n for n, sent in enumerate(_decode(body)) if not self._accept(sent, sender)]
         return encode(refused) if refused else b""
 
     def _accept(self, sent: MessageEnvelope, sender: NodeId) -> bool:
-        """Pass a message to its subscription; return False if that has ended or is overloaded."""
+        """Dispatch a message. Return False if its subscription has ended or is overloaded."""
         name = sent.subscription
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
         if self.access.guards_data and not (
             self._may_send(sent.topic, sender)
-            # A reader checks it for the account that it works for.
+            # A reader checks this itself, for the account on whose behalf it reads.
             and (reader is not None or self.access.allows("event.read", sent.topic))
         ):
             self._kernel.runtime.counters["messages.forbidden"] += 1
             return True
-        # An earlier process of this node may have had another subscription of that name.
+        # A previous process of this node may have used the name for a different subscription.
         if reader is not None and reader.wants(sent.topic):
             has_room = reader.put(sent)
         elif subscriber is None:
@@ -383,7 +395,7 @@ class MessageBus:
                     self._kernel.calls.handlers.start(
                         name, partial(self._handle, subscriber, sent, sender)
                     )
-                except UnavailableError:  # This node is leaving.
+                except UnavailableError:  # This node is stopping.
                     return False
                 self._running[name] += 1
         if has_room:
@@ -398,7 +410,7 @@ class MessageBus:
         return has_room
 
     def _may_send(self, topic: str, sender: NodeId) -> bool:
-        """Return whether a node may publish to a topic. All members of groups may bury events."""
+        """Return whether a node may publish to a topic. Any consumer may publish dead letters."""
         return topic.endswith(DEAD_LETTER_SUFFIX) or self.access.accepts(
             "event.write", topic, self._kernel.calls.service_of(sender)
         )
@@ -406,7 +418,6 @@ class MessageBus:
     async def _handle(
         self, subscriber: MessageSubscriber, sent: MessageEnvelope, sender: NodeId, _: IncomingCall
     ) -> bytes:
-        """Run a handler."""
         name, value = sent.subscription, bytes(sent.value)
         arguments = (
             _array_2 + value + encode(sent.topic) if subscriber.takes_topic else (_array_1 + value)
@@ -424,7 +435,7 @@ class MessageBus:
                 await subscriber.handler(incoming)
                 failure = None
         except MicroosError as error:
-            # An exception of the handler itself has already been logged.
+            # An exception from the handler itself has already been logged.
             failure = None if error.reason == "handler" else str(error)
         finally:
             self._running[name] -= 1
@@ -433,23 +444,23 @@ class MessageBus:
         return b""
 
     def failed(self, sent: MessageEnvelope, why: str) -> None:
-        """Report a message that was not handled."""
+        """Log a message that wasn't handled."""
         note = MessageFailed(sent.subscription, sent.topic, why)
         self._kernel.runtime.observe("messages", note)
 
     def subscribe(self, *patterns: str, type: Any, group: str) -> MessageReader[Any]:
-        """Return a reader of the messages to these topics."""
+        """Return a reader for the messages that match `patterns`."""
         check_patterns(patterns)
         require_str("group", group)
         subscription = Subscription(f"{SERVICE}.{next(self._numbers)}", patterns, group)
         return MessageReader(self, subscription, type)
 
     def begin(self, reader: _MessageInbox) -> None:
-        """Pass messages to a reader from now on.
+        """Start delivering messages to an inbox.
 
         Raises:
-            UnauthorizedError: This program may not read one of its topics.
-            LimitError: This node has too many subscriptions.
+            UnauthorizedError: If the caller isn't allowed to read one of the topics.
+            LimitError: If this node has too many subscriptions.
         """
         require_read(self.access, reader.subscription.patterns)
         if len(self._readers) >= limits.ENDPOINTS_PER_SERVICE:
@@ -458,13 +469,13 @@ class MessageBus:
                 "subscribe to a pattern such as `user.*`, and select the messages yourself",
                 reason="count",
             )
-        # Announce it first: if that fails, nothing may be left that spoils the next announcement.
+        # Announce first, so that a failure leaves no state behind to break later announcements.
         readers = {**self._readers, reader.subscription.name: reader}
         self._announce(readers)
         self._readers = readers
 
     def end(self, reader: _MessageInbox) -> None:
-        """Withdraw the subscription of a reader."""
+        """Withdraw an inbox's subscription."""
         del self._readers[reader.subscription.name]
         reader.has_ended = True
         reader.changed.unpark_all()
@@ -483,7 +494,7 @@ class MessageBus:
 
 
 class _MessageInbox:
-    """The bounded queue of a `MessageReader`, kept apart so that the reader can be collected."""
+    """The bounded queue of a `MessageReader`, separate so the reader can be garbage collected."""
 
     def __init__(self, subscription: Subscription) -> None:
         self.subscription = subscription
@@ -493,11 +504,11 @@ class _MessageInbox:
         self.has_ended = False
 
     def wants(self, topic: str) -> bool:
-        """Return whether the subscription covers a topic."""
+        """Return whether the subscription matches `topic`."""
         return any(topic_matches(pattern, topic) for pattern in self.subscription.patterns)
 
     def put(self, sent: MessageEnvelope) -> bool:
-        """Add a message; return False if the queue is full."""
+        """Enqueue a message, or return False if the queue is full."""
         size = len(sent.value)
         if (
             len(self.waiting) >= limits.MESSAGES_WAITING
@@ -512,9 +523,23 @@ class _MessageInbox:
 
 
 class MessageReader(ClosableIterator[Message[T]]):
-    """Iterates over the messages of a subscription. `Node.subscribe` returns it.
+    """An async iterator over transient messages, as returned by `Node.subscribe`.
 
-    Messages that arrived before it was closed can still be read afterwards.
+    Use it as an async context manager, so that the subscription starts when you enter the block and
+    is withdrawn when you leave it. Messages that arrived before the reader was closed can still be
+    read afterward.
+
+    The reader buffers up to 1,024 messages or 16 MiB, and rejects further messages while it is
+    full.
+    Cancelling a task that is waiting for a message leaves the subscription open.
+
+    Example:
+        >>> async with node.subscribe("price.*", type=int) as messages:
+        ...     receivers = await node.publish("price.book", 995)
+        ...     async for message in messages:
+        ...         print(message.topic, message.value)
+        ...         break
+        price.book 995
     """
 
     def __init__(self, messages: MessageBus, subscription: Subscription, type: Any) -> None:
@@ -529,7 +554,7 @@ class MessageReader(ClosableIterator[Message[T]]):
 
     @in_caller
     async def __anext__(self) -> Message[T]:
-        """Return the next message. Those of another type are dropped and logged."""
+        """Return the next message. Messages of the wrong type are logged and dropped."""
         while True:
             sent = await in_node(self._next())
             try:
