@@ -210,7 +210,7 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     connection broke and a new one was refused."""
 
     @property
-    def copies(self) -> int:
+    def log_replicas(self) -> int:
         """How many nodes hold a copy of the log."""
         return (self.voters or _VOTERS_MAX) + self.learners
 

@@ -148,7 +148,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
         "raft.voters (MICROOS_RAFT__VOTERS): expected a whole number, found 'x'",
         "bootstrap (argument): expected one of seeds, solo, join, tokens, found 'maybe'",
         "preset (argument): expected one of local, lan, wan, found []",
-        "bind: expected HOST:PORT, found 'x'",
+        "bind: expected HOST:PORT, got 'x'",
     )
 
 
@@ -173,7 +173,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"name": "a\nb"}, "name: expected 0..128 bytes of printable text"),
         ({"name": "é" * 65}, "name: expected 0..128 bytes"),
         ({"cluster": ""}, "cluster: expected 1..255 bytes"),
-        ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, found '127.0.0.1'"),
+        ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got '127.0.0.1'"),
         ({"seeds": ["127.0.0.1:0"]}, "seeds: expected the port a node listens on"),
         ({"seeds": ["a:1", "a:1"]}, "seeds: expected each address once, found 'a:1' 2 times"),
         ({"seeds": [f"a:{n}" for n in range(1, 66)]}, "seeds: expected at most 64, found 65"),

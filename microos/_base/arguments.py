@@ -7,8 +7,7 @@ def require_str(argument: str, value: object) -> None:
     """Raise a TypeError that names the argument unless `value` is a str."""
     if not isinstance(value, str):
         raise TypeError(
-            f"{argument} must be a str, found {type(value).__name__} {value!r}; "
-            "convert it with str()"
+            f"{argument} must be a str, got {type(value).__name__} {value!r}; convert it with str()"
         )
 
 
@@ -16,15 +15,13 @@ def require_seconds(argument: str, value: object) -> None:
     """Raise a TypeError that names the argument unless `value` is a number."""
     if not isinstance(value, Real):
         raise TypeError(
-            f"{argument} must be a number of seconds, found {type(value).__name__} {value!r}"
+            f"{argument} must be a number of seconds, got {type(value).__name__} {value!r}"
         )
 
 
 def require_count(argument: str, value: object) -> None:
-    """Raise an error that names the argument unless `value` is a whole number from 0."""
+    """Raise an error that names the argument unless `value` is an integer from 0."""
     if not isinstance(value, int):
-        raise TypeError(
-            f"{argument} must be a whole number, found {type(value).__name__} {value!r}"
-        )
+        raise TypeError(f"{argument} must be an integer, got {type(value).__name__} {value!r}")
     if value < 0:
-        raise ValueError(f"{argument} must be 0 or more, found {value}")
+        raise ValueError(f"{argument} must be 0 or more, got {value}")

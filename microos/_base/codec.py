@@ -57,7 +57,7 @@ class Decoder(Generic[T]):
         try:
             return self._decoder.decode(data)
         except DECODE_ERRORS as error:
-            raise RemoteProtocolError(f"expected {self._name}, found {error}") from error
+            raise RemoteProtocolError(f"expected {self._name}, got {error}") from error
 
 
 class BatchDecoder(Generic[T]):
@@ -82,8 +82,7 @@ class BatchDecoder(Generic[T]):
             found, skipped = self._one_by_one(data)
         if len(found) + skipped > self._limit:
             raise RemoteProtocolError(
-                f"expected at most {self._limit} messages in one packet, found "
-                f"{len(found) + skipped}"
+                f"expected at most {self._limit} messages in one packet, got {len(found) + skipped}"
             )
         return found, skipped
 
@@ -91,7 +90,7 @@ class BatchDecoder(Generic[T]):
         try:
             parts = self._raw.decode(data)
         except DECODE_ERRORS as error:
-            raise RemoteProtocolError(f"expected an array of messages, found {error}") from error
+            raise RemoteProtocolError(f"expected an array of messages, got {error}") from error
         found: list[T] = []
         for part in parts:
             try:

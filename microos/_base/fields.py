@@ -136,7 +136,7 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
     except msgspec.ValidationError:
         found = "something else" if is_secret(kind) else repr(given.value)
         raise FieldValidationError(
-            f"{name}{given.where}: expected {describe_type(kind)}, found {found}"
+            f"{name}{given.where}: expected {describe_type(kind)}, got {found}"
         ) from None
 
 
@@ -176,12 +176,12 @@ def describe_type(kind: Any) -> str:
 
 
 _TYPE_DESCRIPTIONS: dict[Any, str] = {
-    str: "a text",
-    int: "a whole number",
+    str: "a string",
+    int: "an integer",
     float: "a number",
     bool: "true or false",
     Path: "a path",
-    type(None): "nothing",
+    type(None): "None",
 }
 
 

@@ -114,7 +114,7 @@ def parse_address(text: str) -> Address:
     host, colon, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"expected HOST:PORT, found {text!r}")
+        raise ValueError(f"expected HOST:PORT, got {text!r}")
     return Address(host, int(port))
 
 

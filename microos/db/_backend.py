@@ -33,7 +33,7 @@ FieldKinds = Mapping[str, FieldKind]
 underscores, and does not begin with an underscore."""
 
 FieldValue = str | int | float | bool | datetime
-"""A text has at most `limits.DB_TEXT` characters, and no zero character."""
+"""A text has at most `limits.DB_STRING_LENGTH` characters, and no zero character."""
 
 NEVER = (1 << 63) - 1
 """The expiry of a row without a lifetime."""
@@ -50,7 +50,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     """A record, as a backend stores it. All times are in µs since 1970."""
 
     id: str
-    """1 to `limits.DB_TEXT` characters, and no zero character."""
+    """1 to `limits.DB_STRING_LENGTH` characters, and no zero character."""
     version: int
     """Increases with each write. It is also the time of the last write."""
     created: int

@@ -65,11 +65,11 @@ class LocalMember(msgspec.Struct, frozen=True):
     node_id: NodeId
     boot: BootId
     name: str
-    """A readable name. 1..`limits.NAME_TEXT` bytes."""
+    """A readable name. 1..`limits.NAME_LENGTH` bytes."""
     address: Address
     """Where other nodes reach it, by datagram and by stream."""
     labels: dict[str, str]
-    """At most `limits.LABEL_TEXT` bytes encoded."""
+    """At most `limits.LABEL_LENGTH` bytes encoded."""
 
 
 class GossipMember(msgspec.Struct, frozen=True):

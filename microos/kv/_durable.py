@@ -189,7 +189,7 @@ class DurableStore:
         return entries
 
     async def find(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
-        """Return the next `limits.KV_TOGETHER_MAX` names, or all that remain."""
+        """Return the next `limits.KV_BULK_KEYS` names, or all that remain."""
         return (await self._reads.ask(DurableScan(prefix, after), deadline)).names
 
     async def usage(self, deadline: float) -> DurableUsage:

@@ -201,7 +201,7 @@ class PauseRing(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Stop proposals until the ring is resumed."""
 
     reason: str
-    """Not empty, at most `limits.LABEL_TEXT` characters."""
+    """Not empty, at most `limits.LABEL_LENGTH` characters."""
 
 
 class ResumeRing(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -29,8 +29,8 @@ class ReassemblyStatus(Enum):
     MISSING = "missing"
     """An earlier chunk was lost."""
     FULL = "full"
-    """The incomplete bodies of the link exceed `limits.RPC_ARRIVING_MAX`, or those of all links
-    `limits.RPC_ARRIVING_TOTAL`."""
+    """The incomplete bodies of the link exceed `limits.RPC_REASSEMBLY_MAX`, or those of all links
+    `limits.RPC_REASSEMBLY_TOTAL`."""
 
 
 class ReassemblyTotal:

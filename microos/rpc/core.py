@@ -181,7 +181,7 @@ class RpcConnection:
         still waiting at its deadline.
 
         Args:
-            endpoint: Up to `limits.ENDPOINT_TEXT` characters.
+            endpoint: Up to `limits.ENDPOINT_LENGTH` characters.
             body: Up to `limits.RPC_BODY_MAX` bytes.
             deadline: When to stop waiting [s]; `inf`: never.
             attempt: Which attempt of the logical call this is, from 1.

@@ -178,7 +178,7 @@ def test_an_address_without_a_node_is_unavailable() -> None:
 
 
 def test_an_invalid_address_is_rejected() -> None:
-    with pytest.raises(RejectedError, match="--node: expected HOST:PORT, found 'here'"):
+    with pytest.raises(RejectedError, match="--node: expected HOST:PORT, got 'here'"):
         ControlClient("here", cluster="local", timeout=5.0)
 
 

@@ -65,6 +65,6 @@ async def test_a_change_wakes_the_watches_of_its_key_and_closed_watches_are_forg
         assert (len(watches), watches.waiting) == (2, 0)
         watches.notify("a")
         watches.notify("unknown")
-        assert (first._signal.is_behind, second._signal.is_behind) == (True, False)
+        assert (first._signal.is_stale, second._signal.is_stale) == (True, False)
         assert watches.waiting == 1
     assert (list(watches), len(watches)) == ([], 0)

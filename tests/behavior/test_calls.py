@@ -109,11 +109,11 @@ async def test_invalid_calls_are_rejected(app: App) -> None:
         await node.call(place, timeout=0.2)
     with pytest.raises(TypeError, match="print"):
         await node.call(print)
-    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '5'"):
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '5'"):
         await node.call(place, timeout=wrong)
-    with pytest.raises(TypeError, match="key must be a str, found int 5"):
+    with pytest.raises(TypeError, match="key must be a str, got int 5"):
         await node.call(place, key=cast(Any, 5))
-    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '5'"):
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '5'"):
         await node.wait_ready(wrong)
 
 

@@ -177,10 +177,10 @@ async def test_invalid_arguments_are_rejected(app: App) -> None:
         partial(config.value("a", int).update, lambda value: value),
     ]
 
-    with pytest.raises(TypeError, match="path must be a str, found int 5"):
+    with pytest.raises(TypeError, match="path must be a str, got int 5"):
         config.get(cast(Any, 5))
     for operation in operations:
-        with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '3'"):
+        with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '3'"):
             await operation(timeout=wrong)
     with pytest.raises(TypeError, match="if_version must be an int as returned by `set`"):
         await config.set("a", 1, if_version=wrong)

@@ -89,7 +89,7 @@ async def test_events_are_stored_once_searched_and_replayed(app: App) -> None:
     for metadata in ("eu", 5, {"shop": 5}):
         with pytest.raises(TypeError, match=r"metadata .*must be a"):
             await topic.publish(Order(id=3), metadata=cast(Any, metadata))
-    with pytest.raises(TypeError, match="metadata 'shop' must be a str, found int 5"):
+    with pytest.raises(TypeError, match="metadata 'shop' must be a str, got int 5"):
         topic.subscribe(metadata=cast(Any, {"shop": 5}))
 
 

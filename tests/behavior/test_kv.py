@@ -14,7 +14,7 @@ from microos import ConflictError, LimitError, NoQuorumError, RejectedError
 from microos.kv import Item
 from tests.behavior.app import App
 
-KV_BUCKET_TEXT = 128
+KV_BUCKET_LENGTH = 128
 """The longest bucket name, in bytes."""
 
 KV_KEY_MAX = 1024
@@ -131,7 +131,7 @@ async def test_invalid_names_and_keys_are_rejected(app: App) -> None:
     operations: list[Any] = [things.get, things.read, things.exists, things.delete]
     operations += [lambda key: things.put(key, 1), lambda key: things.update(key, int, initial=0)]
 
-    for name in ("", "a\0b", "x" * (KV_BUCKET_TEXT + 1), "ü" * 65):
+    for name in ("", "a\0b", "x" * (KV_BUCKET_LENGTH + 1), "ü" * 65):
         with pytest.raises(ValueError, match="bucket name"):
             kv.bucket(name)
     for operation in operations:
@@ -150,19 +150,19 @@ async def test_invalid_options_are_rejected(app: App) -> None:
     kv = (await app.open()).kv
     things, wrong = kv.bucket("things", int), cast(Any, "9")
 
-    with pytest.raises(TypeError, match="ttl must be a number of seconds, found str '9'"):
+    with pytest.raises(TypeError, match="ttl must be a number of seconds, got str '9'"):
         await things.put("k", 1, ttl=wrong)
     with pytest.raises(TypeError, match="ttl must be a number of seconds"):
         kv.bucket("things", ttl=wrong)
-    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '9'"):
         await things.get("k", timeout=wrong)
-    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '9'"):
         await kv.force_remove("n3", timeout=wrong)
     with pytest.raises(TypeError, match="a version must be an int, found str '9'"):
         await things.put("k", 1, if_version=wrong)
     with pytest.raises(TypeError, match="expected a list of keys, found '9'; use get for one key"):
         await things.get_many(wrong)
-    with pytest.raises(TypeError, match="a bucket name must be a str, found int 5"):
+    with pytest.raises(TypeError, match="a bucket name must be a str, got int 5"):
         kv.bucket(cast(Any, 5))
     with pytest.raises(ValueError, match="one of one, quorum, found '9'"):
         kv.bucket("things", consistency=wrong)

@@ -21,7 +21,7 @@ from microos._cli.target import CommandTarget
     ("arguments", "message"),
     [
         (["fly"], "No such command 'fly'"),
-        (["members", "--node", "here"], "'--node': expected HOST:PORT, found 'here'"),
+        (["members", "--node", "here"], "'--node': expected HOST:PORT, got 'here'"),
         (["members", "--timeout", "nan"], "'--timeout': 'nan' is not a number of seconds"),
         (["members", "--timeout", "soon"], "'soon' is not a valid number of seconds"),
         (["lock", "", "--", "true"], "'NAME': expected at least one character"),

@@ -221,8 +221,8 @@ def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
     seed: int, ordered: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed % 2:  # Many events must be read again.
-        monkeypatch.setattr(limits, "EVENTS_OPEN", 8)
-        monkeypatch.setattr(limits, "EVENTS_OPEN_KEY", 2)
+        monkeypatch.setattr(limits, "EVENTS_PENDING", 8)
+        monkeypatch.setattr(limits, "EVENTS_PENDING_PER_KEY", 2)
     sim = Simulation(seed, ordered=ordered)
     sim.run()
 
@@ -244,8 +244,8 @@ def test_poison_event_takes_no_neighbor_along_even_with_a_single_attempt(seed: i
 def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "EVENTS_OPEN", 16)
-    monkeypatch.setattr(limits, "EVENTS_OPEN_KEY", 4)
+    monkeypatch.setattr(limits, "EVENTS_PENDING", 16)
+    monkeypatch.setattr(limits, "EVENTS_PENDING_PER_KEY", 4)
     random = Random(seed)
     keys = range(0, 12 * PARTITIONS, PARTITIONS)  # All in partition 0.
     failing = random.sample(keys, 6)

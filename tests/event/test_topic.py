@@ -43,5 +43,5 @@ def test_invalid_pattern_is_refused(pattern: str) -> None:
 
 
 def test_topic_must_be_a_text() -> None:
-    with pytest.raises(TypeError, match="a topic must be a str, found int 5"):
+    with pytest.raises(TypeError, match="a topic must be a str, got int 5"):
         check_topic(5)  # type: ignore[arg-type]

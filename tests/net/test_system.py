@@ -54,7 +54,7 @@ async def test_accept_retries_after_recoverable_errors(autojump_clock: MockClock
 
 async def test_accept_leaves_descriptors_for_files(monkeypatch: pytest.MonkeyPatch) -> None:
     listener = await SystemNetwork().listen(ANY)
-    monkeypatch.setattr(limits, "DESCRIPTORS_KEPT", 100)
+    monkeypatch.setattr(limits, "DESCRIPTORS_RESERVED", 100)
     monkeypatch.setattr("resource.getrlimit", lambda kind: (100, 100))
     ours = await SystemNetwork().dial(listener.address)
 

@@ -631,7 +631,7 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
         assert isinstance(response, CoordinateResponse)
         return response
 
-    monkeypatch.setattr(limits, "KV_OUTCOMES_KEPT", 1 + kept)
+    monkeypatch.setattr(limits, "KV_OUTCOMES_MAX", 1 + kept)
     created = send(1, 0, NO_VERSION)
     deleted = send(2, TOMBSTONE, created.version)
 

@@ -47,7 +47,7 @@ def test_calls_go_to_the_selected_instances_only() -> None:
         found_on = r"it runs on 'n1' \(version '1.0', tier=b\)"
         with pytest.raises(NoMemberError, match=f"on node 'n9'; {found_on}"):
             await node.call(WHERE, node="n9")
-        with pytest.raises(TypeError, match="node must be a str, found int 3"):
+        with pytest.raises(TypeError, match="node must be a str, got int 3"):
             await found(node=3)
         cluster.crash(3)
         with pytest.raises(microos.MicroosError, match="n3"):

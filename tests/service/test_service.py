@@ -79,7 +79,7 @@ def test_a_service_cannot_replace_endpoints_of_microos() -> None:
 
 
 def test_a_version_that_is_a_number_is_refused_at_once() -> None:
-    with pytest.raises(TypeError, match=r"version of a service must be a str, found float 1\.5"):
+    with pytest.raises(TypeError, match=r"version of a service must be a str, got float 1\.5"):
         Service("shop", version=cast(Any, 1.5))
 
 
@@ -152,7 +152,7 @@ def test_invalid_checks_are_refused_when_declared() -> None:
     for options in ({"every": 0.0}, {"timeout": float("nan")}, {"fail_after": 0}):
         with pytest.raises(ValueError, match="a check of 'shop' needs every and timeout above 0"):
             service.check(**options)
-    with pytest.raises(TypeError, match="every must be a number of seconds, found str '5'"):
+    with pytest.raises(TypeError, match="every must be a number of seconds, got str '5'"):
         service.check(every="5")  # type: ignore[call-overload]
     assert [check.name for check in service._checks.values()] == ["database"]
 

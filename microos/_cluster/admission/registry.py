@@ -194,7 +194,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                 self.copies[member.node_id] = sealed
             case CreateJoinToken() if not self.members:
                 raise RejectedError("the cluster has no members yet")
-            case CreateJoinToken(about, digest, services, lifetime, uses):
+            case CreateJoinToken(about, digest, services, ttl, uses):
                 if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
                     ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
                     del self.tokens[next(ended, next(iter(self.tokens)))]

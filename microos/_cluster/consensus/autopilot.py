@@ -121,5 +121,5 @@ class AutopilotDriver:
             healthy_since=now if self._healthy_since is None else self._healthy_since,
             dead_after=self.settings.dead_after,
             wanted=self.settings.voters,
-            copies=self.settings.copies,
+            copies=self.settings.log_replicas,
         )

@@ -215,7 +215,7 @@ class RaftRole:
         if call.caller in configuration.members():
             return encode(True)
         replicas = log_holders(configuration, self._members.adverts.group())
-        return encode(len(replicas) < self._local.settings.raft.copies)
+        return encode(len(replicas) < self._local.settings.raft.log_replicas)
 
     async def _submit_for_another(self, call: IncomingCall) -> bytes:
         """Commit a command for a node whose own disk is full or hangs."""
