@@ -1,1 +1,1 @@
-"""The kernel of a node: drives the protocol cores and offers them to the twelve packages."""
+"""The kernel of a node, which drives the protocol cores on behalf of the public packages."""

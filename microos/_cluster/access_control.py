@@ -19,14 +19,14 @@ class AccessControl:
         self._telemetry = telemetry
         self._waits = CancelScopes()
         self.refusals: dict[AccessDenied, tuple[int, float]] = {}
-        """How often each request was denied, or would have been, and the latest Unix time."""
+        """The count and the latest Unix time of each distinct denial, whether enforced or not."""
         self.policy = Authorizer(local.service, self.report_refusal)
         self.policy.on_change.append(self._waits.cancel)
 
     def report_refusal(self, refused: AccessDenied) -> None:
         """Count a denial, and log it if it is the first of its kind.
 
-        Reading the config calls this from any thread.
+        Config reads may call this from any thread.
         """
         self._runtime.counters["access.refused"] += refused.enforced
         count, _ = self.refusals.get(refused, (0, 0.0))

@@ -1,14 +1,14 @@
-"""Combine the updates that one node makes of one key into few reads and writes.
+"""Coalesces a node's concurrent read-modify-write updates of a key into a few reads and writes.
 
-    update ─▶ queue of the key ─▶ read ─▶ change, change, change, … ─▶ write ─▶ results
+    update ─▶ per-key queue ─▶ read ─▶ change, change, change, … ─▶ write ─▶ results
 
-An update replaces a value by a function of it. One task serves each queue: it reads the value
-once, applies the functions that wait, one to the result of the other, and writes the last result
-on condition that the value has not changed since. So the updates of one node never conflict with
-each other, and 200 at once cost a few writes instead of thousands of tries.
+An update replaces a value with a function of that value. Each queue is served by one task, which
+reads the value once, applies the queued functions in sequence, and stores the final result with a
+compare-and-set. Updates from the same node therefore never conflict with each other, and 200
+concurrent updates cost a few writes instead of thousands of retries.
 
-Another node may still change the value in between. Then the functions are applied again, after a
-random pause: full jitter, as in Brooker, "Exponential Backoff And Jitter" (AWS, 2015).
+Another node can still change the value in between. In that case the functions are applied again
+after a backoff with full jitter, as in Brooker, "Exponential Backoff And Jitter" (AWS, 2015).
 
 Source: Hendler, Incze, Shavit, Tzafrir, "Flat Combining and the Synchronization-Parallelism
 Tradeoff" (SPAA 2010).
@@ -45,56 +45,54 @@ S = TypeVar("S")
 CONFLICT_BACKOFF = Backoff(0.002, 0.2)
 
 APPLY_MAX = 0.01
-"""After this time the results so far are written, and other tasks run [s]."""
+"""Seconds to spend applying functions before writing the result and yielding to other tasks."""
 
 GRACE = 0.01
-"""A read or write that ends at an update's deadline gets this time to report its own error [s]."""
+"""Extra seconds past an update's deadline in which a read or write can report its own error."""
 
 
 class UpdateTarget(Protocol[S]):
     """Reads and writes one key. The state must be immutable."""
 
     async def read(self, deadline: float) -> S:
-        """Return the state, including every change acknowledged before the call."""
+        """Return the current state, including every change acknowledged before the call."""
 
     async def write(self, before: S, after: S, deadline: float) -> None:
-        """Replace the state.
+        """Replace the state with `after`.
 
         Raises:
-            ConflictError: The state is no longer `before`.
+            ConflictError: If the state is no longer `before`.
         """
 
     async def release(self) -> None:
-        """End what `read` began without writing."""
+        """Finish the update that `read` started, without writing anything."""
 
 
 class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
-    """One caller's update."""
-
     change: Callable[[S], S]
     run: Callable[[Callable[[], S]], Awaitable[S]]
-    """Runs a function in the right thread."""
+    """The executor that runs `change` in the right thread."""
     deadline: float
     context: Context = msgspec.field(default_factory=copy_context)
     """The caller's context variables, because the function runs in the queue's task."""
     done: trio.Event = msgspec.field(default_factory=trio.Event)
     error: Exception | None = None
     is_alone: bool = False
-    """Whether it must be written by itself."""
+    """Whether the update must be written in a batch of its own."""
     is_applied: bool = False
-    """Whether its result may have been written."""
+    """Whether the result may have been written."""
     is_gone: bool = False
-    """Whether its caller has stopped waiting."""
+    """Whether the caller has stopped waiting."""
 
 
 class UpdateCombiner(Generic[S]):
-    """The updates of one feature on one node.
+    """Queues and batches one feature's updates on this node.
 
     Args:
-        name: Of its queue in the node's statistics.
-        spawn: Runs a task beside the node.
-        interval: Shortest time from one write of a key to the next [s]. It does not delay callers
-            that make one update after the other.
+        name: The queue's name in the node's statistics.
+        spawn: Starts a background task.
+        interval: The minimum number of seconds between two writes to a key. It doesn't delay
+            callers that issue updates back to back.
     """
 
     def __init__(
@@ -111,7 +109,7 @@ class UpdateCombiner(Generic[S]):
         self._interval = interval
         self._queues: dict[Hashable, deque[_PendingUpdate[S]]] = {}
         self._commits: dict[Hashable, tuple[list[_PendingUpdate[S]], trio.CancelScope]] = {}
-        """By key: the batch that is being read and written, and what ends it."""
+        """The batch in flight for each key, and the scope that cancels it."""
         self._capacity = WeightedSemaphore(name, clock, limits.UPDATES_MAX)
 
     async def update(
@@ -123,19 +121,19 @@ class UpdateCombiner(Generic[S]):
         *,
         run: Callable[[Callable[[], S]], Awaitable[S]] = run_inline,
     ) -> None:
-        """Replace the state of a key by `change` of it, exactly once.
+        """Apply `change` to the state of a key, so that it takes effect exactly once.
 
         Args:
-            key: Updates of equal keys share a queue.
-            change: May be called several times; the last call is the one that counts. If it
-                raises, its caller gets the exception and the state stays as it is.
-            timeout: Longest wait for everything together [s].
+            key: Updates with equal keys share a queue.
+            change: May be called several times, of which only the last counts. If it raises, the
+                exception propagates to the caller and the state is left unchanged.
+            timeout: The overall timeout, in seconds.
             run: Runs `change` in the right thread (`handle.Executor`).
 
         Raises:
-            OverloadedError: Earlier updates on this node left no room until the deadline.
-            UnavailableError: Nothing was changed by the deadline.
-            UncertainError: The write was not acknowledged by the deadline; it may have happened.
+            OverloadedError: If the queue stayed full until the deadline.
+            UnavailableError: If the deadline passed before anything was changed.
+            UncertainError: If the write wasn't acknowledged in time. It may have taken effect.
         """
         update = _PendingUpdate(change, run, self._clock.now() + timeout)
         await self._capacity.acquire(update.deadline)
@@ -158,9 +156,9 @@ class UpdateCombiner(Generic[S]):
             raise update.error
 
     def _cancel_if_abandoned(self, key: Hashable) -> None:
-        """End the write of a batch that no caller waits for any more.
+        """Cancel a batch's write once none of its callers is waiting for it.
 
-        A read is not ended: its target would keep the turn that it has given to this node.
+        Reads are never cancelled, because the target would go on reserving the key for this node.
         """
         if key in self._commits:
             batch, scope = self._commits[key]
@@ -168,7 +166,7 @@ class UpdateCombiner(Generic[S]):
                 scope.cancel()
 
     async def _serve(self, key: Hashable, target: UpdateTarget[S]) -> None:
-        """Apply and write what waits in one queue, until it is empty."""
+        """Process one queue until it is empty."""
         queue = self._queues[key]
         conflicts = 0
         while batch := _next_batch(queue):
@@ -180,11 +178,11 @@ class UpdateCombiner(Generic[S]):
                 conflicts = 0
                 waiting = len(queue)
                 if waiting or self._interval:
-                    # The callers may continue with further updates. Let these join the next batch.
+                    # Yield, so that the callers' follow-up updates can join the next batch.
                     await trio.lowlevel.checkpoint()
                     await trio.lowlevel.checkpoint()
                 if self._interval and len(queue) - waiting < len(batch) / 2:
-                    # Most callers do not continue at once. Let more updates join.
+                    # Most callers didn't follow up immediately, so linger to fill the batch.
                     await self._clock.sleep_until(began + self._interval)
             except ConflictError:
                 _requeue(queue, batch)
@@ -193,7 +191,7 @@ class UpdateCombiner(Generic[S]):
                 conflicts += 1
             except Exception as error:
                 if isinstance(error, RejectedError) and len(batch) > 1:
-                    # For example, one result is too large: only its own caller gets the error.
+                    # Retry one by one, so that an oversized result, say, fails only its caller.
                     _requeue(queue, batch, alone=True)
                     continue
                 for update in batch:
@@ -212,7 +210,7 @@ class UpdateCombiner(Generic[S]):
     ) -> None:
         """Apply a batch, write the result, and wake the callers.
 
-        Updates that do not fit into the time limit return to the queue.
+        Updates that aren't reached within `APPLY_MAX` go back to the queue.
         """
         deadline = max([update.deadline for update in batch])
         before = after = await target.read(deadline)
@@ -232,7 +230,7 @@ class UpdateCombiner(Generic[S]):
         is_changed = any(update.is_applied for update in batch)
         if is_changed:
             await target.write(before, after, deadline)
-        # An error of a function is reported only now: it may depend on a result of this batch.
+        # Exceptions are reported only now, because they may depend on earlier results in the batch.
         for update in batch:
             update.done.set()
         if not is_changed:
@@ -243,7 +241,7 @@ class UpdateCombiner(Generic[S]):
 
 
 def _next_batch(queue: deque[_PendingUpdate[S]]) -> list[_PendingUpdate[S]]:
-    """Remove and return the updates that are written together; none if the queue is empty."""
+    """Dequeue the next batch of updates, which is empty if the queue is."""
     batch: list[_PendingUpdate[S]] = []
     while queue:
         if queue[0].is_gone:

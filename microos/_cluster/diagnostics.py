@@ -1,10 +1,10 @@
-"""Events that a node reports to its log, the simulator and tests."""
+"""Diagnostic events about a node's lifecycle, consumed by logging, the simulator and tests."""
 
 import msgspec
 
 
 class NodeOpened(msgspec.Struct, frozen=True):
-    """This node listens at its address."""
+    """This node has started listening on its address."""
 
     _logged_as = ("info", "opened")
 
@@ -14,13 +14,13 @@ class NodeOpened(msgspec.Struct, frozen=True):
 
 
 class ClusterEstablished(msgspec.Struct, frozen=True):
-    """This node knows its cluster now."""
+    """This node has bootstrapped or discovered its cluster."""
 
     _logged_as = ("info", "cluster_established")
 
     cluster: str
     epoch: int = 1
-    """Counts how often the cluster was recovered or restored, from 1."""
+    """Starts at 1, and increases each time the cluster is recovered or restored."""
 
 
 class NodeReady(msgspec.Struct, frozen=True):
@@ -30,12 +30,12 @@ class NodeReady(msgspec.Struct, frozen=True):
 
 
 class NodeNotReady(msgspec.Struct, frozen=True):
-    """This node is not ready or has no leader, and a seed has a problem or it has taken long."""
+    """This node isn't ready or has no leader. Reported after a delay, or if a seed is at fault."""
 
     _logged_as = ("warning", "not_ready")
 
     why: str
-    """As `reason` in the node's statistics."""
+    """The same as `reason` in the node's statistics."""
 
 
 class AwaitingData(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class NodeDraining(msgspec.Struct, frozen=True):
     feature: str
     remaining: str
     seconds: float
-    """Time since the shutdown began."""
+    """Seconds since the shutdown started."""
     obstacle: str
 
 
@@ -92,19 +92,22 @@ class MajorityStopped(msgspec.Struct, frozen=True):
 
 
 class OtherClusterRejected(msgspec.Struct, frozen=True):
-    """A node of another cluster with the same label and secret was refused. Noted once for each."""
+    """A node from another cluster with the same label and secret was rejected.
+
+    This is reported once per foreign cluster.
+    """
 
     _logged_as = ("warning", "other_cluster")
 
     ours: str
     theirs: str
-    """The id of its cluster."""
+    """The other cluster's ID."""
     name: str
     address: str
 
 
 class LogQuarantined(msgspec.Struct, frozen=True):
-    """This node's log was damaged and was set aside; the node returned under a new id."""
+    """This node's log was corrupt and has been quarantined. The node rejoins under a new ID."""
 
     _logged_as = ("error", "quarantined")
 
@@ -113,7 +116,7 @@ class LogQuarantined(msgspec.Struct, frozen=True):
 
 
 class StorageFailed(msgspec.Struct, frozen=True):
-    """This node's files failed, so it has left the Raft group until it is restarted."""
+    """This node's storage has failed, so it stays out of the Raft group until it is restarted."""
 
     _logged_as = ("error", "storage_failed")
 
@@ -139,7 +142,7 @@ class TakeoverFailed(msgspec.Struct, frozen=True):
 
 
 class NoLocalSocket(msgspec.Struct, frozen=True):
-    """This node has no Unix socket, so its own user needs the cluster secret for commands."""
+    """This node has no Unix socket, so even local admin commands need the cluster secret."""
 
     _logged_as = ("info", "no_local_socket")
 
@@ -147,7 +150,7 @@ class NoLocalSocket(msgspec.Struct, frozen=True):
 
 
 class DiskFull(msgspec.Struct, frozen=True):
-    """This node cannot write now: it refuses writes until it can, and reads may be outdated."""
+    """This node's disk is full. Until that changes, it rejects writes and reads may be stale."""
 
     _logged_as = ("warning", "disk_full")
 
@@ -155,13 +158,15 @@ class DiskFull(msgspec.Struct, frozen=True):
 
 
 class DiskWritable(msgspec.Struct, frozen=True):
-    """A disk that was full has room again."""
+    """A disk that was full has free space again."""
 
     _logged_as = ("info", "disk_writable")
 
 
 class InternalError(msgspec.Struct, frozen=True):
-    """A bug: an unexpected exception has cost one message or one connection."""
+    """An unexpected exception, which indicates a bug, caused a message or connection to be
+    dropped.
+    """
 
     _logged_as = ("error", "internal_error")
 

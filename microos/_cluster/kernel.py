@@ -1,14 +1,14 @@
-"""Assembles a node from its parts, and starts it.
+"""Assembles a node from its parts and starts it.
 
 Features such as `config` and `kv` never touch sockets or protocol cores. They use these parts:
 
-    tasks       background tasks                 members    the member table, own announcements
+    tasks       background tasks                 members    the member table and announcements
     telemetry   events, metrics, spans           machines   replicated state machines
     calls       RPC in both directions           log        commands, read barriers, sessions
-    access      the authorization policy         ring       who owns which keys
+    access      the authorization policy         ring       key ownership
     readiness   why the node isn't ready         shutdown   draining and handovers
 
-A part receives the parts that it builds on, and subscribes to their changes.
+Each part receives its dependencies as arguments and subscribes to their changes.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Kernel:
         self.telemetry.follow(LinkLost, watch.link_lost)
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Start all tasks of the node in `nursery`."""
+        """Start all of the node's tasks in `nursery`."""
         local, members, seeds = self.local, self.members, self.finder.seeds
         self.tasks.attach(nursery)
         log = local.recovered_log
@@ -135,7 +135,7 @@ class Kernel:
             await trio.lowlevel.checkpoint()
 
     def close(self) -> None:
-        """Release the sockets and the spans, after all tasks of the node have exited."""
+        """Close the sockets and the span recorder, once all of the node's tasks have exited."""
         self.log.is_closed = True
         self.telemetry.recorder.close()
         for listener in self.local.listeners:

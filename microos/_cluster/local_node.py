@@ -18,7 +18,7 @@ from microos.settings import Settings
 
 
 class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
-    """What the kernel's parts know about the node that they run in."""
+    """The identity and resources of the local node, shared by all parts of the kernel."""
 
     runtime: Runtime
     settings: Settings
@@ -34,7 +34,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     remembered: MemberFile | None
     """The members that this node knew before it last stopped."""
     shared_keyring: Keyring | None
-    """The keys of the shared secret, if there is one."""
+    """The keys from the shared secret, if there is one."""
     credentials: MemberCredentials | None
     """This node's own keys, if the cluster uses join tokens."""
     listeners: Sequence[StreamListener]
@@ -42,7 +42,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cluster_id(self) -> bytes:
-        """The id of the cluster, which is empty until this node knows it."""
+        """The cluster ID, which is empty until this node has joined or bootstrapped a cluster."""
         return self.files.identity.cluster
 
     @property
@@ -52,7 +52,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_state(self) -> bool:
-        """Whether this node started with the state in its data directory."""
+        """Whether this node restored its state from the data directory at startup."""
         return self.recovered_log is not None and not self.files.quarantined
 
 

@@ -1,4 +1,4 @@
-"""Opens the port of a node: one number for UDP and TCP."""
+"""Binds a node's TCP and UDP sockets to the same port number."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from microos._net.network import Network, StreamListener, UdpSocket
 from microos.errors import UnavailableError
 
 TRIES = 16
-"""Attempts to find a port that is free for both UDP and TCP."""
+"""How many ephemeral ports to try before giving up on finding one free for both protocols."""
 
 
 async def bind(network: Network, wanted: Address) -> tuple[StreamListener, UdpSocket]:
-    """Open one port for TCP and UDP; port 0 chooses any free one.
+    """Bind an address for both TCP and UDP. Port 0 selects an ephemeral port.
 
     Raises:
-        UnavailableError: The port is taken, or there is no such address here.
+        UnavailableError: If the port is in use, or the address doesn't belong to this host.
     """
     for left in reversed(range(TRIES)):
         try:

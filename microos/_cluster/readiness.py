@@ -25,7 +25,7 @@ from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
 
 POLL_INTERVAL = 0.05
-"""Seconds between two polls of the readiness conditions that haven't been met yet."""
+"""Seconds between polls of the readiness conditions that haven't been met yet."""
 
 LOG_WAITING_AFTER = 10.0
 """Seconds after which the reason for waiting is logged, even if no seed has a problem."""
@@ -33,7 +33,7 @@ LOG_WAITING_AFTER = 10.0
 
 @dataclass(eq=False, repr=False)
 class NodeReadiness:
-    """The readiness of one node."""
+    """Tracks a node's progress toward readiness."""
 
     _local: LocalNode
     _telemetry: NodeTelemetry
@@ -75,7 +75,7 @@ class NodeReadiness:
 
     @property
     def finds_nobody(self) -> bool:
-        """Whether there is no other member at any seed."""
+        """Whether none of the seeds has led to another member."""
         missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
         is_pending = any(each == NO_RESPONSE or each.outcome == "ok" for each in missing.values())
@@ -94,7 +94,7 @@ class NodeReadiness:
             raise NoQuorumError(f"not ready after {timeout:g} s: {self.reason()}")
 
     def missing_data(self) -> str:
-        """Return what this node lacks before it is ready; empty once it has had all its data."""
+        """Return what this node still needs to become ready, or an empty string once it is."""
         if self.has_data.is_set():
             return ""
         if not self._log.caught_up.is_set():

@@ -11,7 +11,7 @@ from microos._security.keyring import Keyring
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0
-"""Seconds that the leader waits for the log, and before it retries after a failure."""
+"""Seconds that the leader waits for a read barrier, and between retries."""
 
 
 class Reencryption:
@@ -31,7 +31,7 @@ class Reencryption:
         self._registered.append(task)
 
     def start(self, event: object = None) -> None:
-        """Re-encrypt in the background if this node leads."""
+        """Re-encrypt in the background if this node is the leader."""
         if self._keyring is not None and self._log.leads() and self._registered:
             self._tasks.spawn(self._retry_while_leading)
 

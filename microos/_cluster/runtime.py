@@ -1,7 +1,7 @@
-"""Clock, randomness, network and disk of one node, as one frozen value.
+"""A node's clock, randomness, network and disk, bundled so that they can be injected.
 
-`system()` returns the real ones; the simulator builds its own. Lower layers receive single
-parts: a core gets `now` and a `RandomSource`, the write-ahead log gets a `Disk`.
+`system()` returns the real ones, and the simulator builds its own. Lower layers receive only what
+they need: a core gets `now` and a `RandomSource`, and the write-ahead log gets a `Disk`.
 """
 
 from __future__ import annotations
@@ -27,33 +27,33 @@ from microos._storage.disk import Disk
 
 
 class Runtime(msgspec.Struct, frozen=True):
-    """Everything that a node uses of the outside world."""
+    """A node's only interface to the outside world."""
 
     clock: Clock
 
     random: Callable[[str], RandomSource]
-    """Returns one stream of random numbers per consumer: `random("gossip")`."""
+    """Returns an independent random stream for a named consumer, as in `random("gossip")`."""
 
     entropy: Callable[[int], bytes]
-    """Returns n random bytes, for ids that must never repeat."""
+    """Returns `n` random bytes, for IDs that must never repeat."""
 
     network: Network
     disk: Disk
 
     observe: Callable[[str, object], None]
-    """Called once with (source, note) for every note, after its effects."""
+    """Called with the source and each diagnostic event, after the event's effects have happened."""
 
     counters: Counter[str] = msgspec.field(default_factory=Counter)
-    """These counts appear in the node's statistics."""
+    """The counters that appear in the node's statistics."""
 
     work: Callable[[Callable[[], Any]], Awaitable[Any]] = run_inline
-    """Runs a function that would block the event loop, such as the hash of a password."""
+    """Offloads a function that would block the event loop, such as password hashing."""
 
     loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
-    """The application's event loop."""
+    """Monitors the application's event loop."""
 
     is_shared: bool = False
-    """Whether a sibling worker continues with `disk` after this node, even without `data_dir`."""
+    """Whether a sibling worker takes over `disk` after this node exits, even without `data_dir`."""
 
 
 def system(
@@ -63,13 +63,13 @@ def system(
     *,
     is_shared: bool = False,
 ) -> Runtime:
-    """Return the operating system's clock, randomness and network for one node.
+    """Return a runtime backed by the operating system.
 
-    An error of `observe` must not end a task of the node, so it is counted as
-    `observe.failures`; the first one is logged with its traceback.
+    An exception in `observe` must not crash the node's tasks, so it is counted under
+    `observe.failures`. Only the first one is logged, with its traceback.
     """
     counters: Counter[str] = Counter()
-    clock.now()  # See there: functions that are passed on become faster.
+    clock.now()  # The first call installs a faster `now`; do that before it is passed around.
 
     def stream(consumer: str) -> RandomSource:
         return random.Random(f"{consumer}/{os.urandom(16).hex()}")
@@ -80,7 +80,7 @@ def system(
         except Exception:
             counters["observe.failures"] += 1
             if counters["observe.failures"] == 1:
-                with suppress(Exception):  # A handler of `logging` may raise as well.
+                with suppress(Exception):  # A logging handler can raise too.
                     logging.getLogger("microos").exception(
                         "observe(%r, %r) raised; further errors are only counted", source, note
                     )

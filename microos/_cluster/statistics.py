@@ -1,6 +1,6 @@
-"""Statistics of a running node, as frozen values.
+"""Immutable snapshots of a running node's statistics.
 
-Every queue of the node is listed with its bound, its policy and its drops.
+They list every queue in the node, along with its bound, overflow policy and drop count.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,65 +18,109 @@ from microos.raft.quorum import failure_tolerance
 
 
 class QueueStatistics(msgspec.Struct, frozen=True):
-    """One bounded queue."""
+    """The state of one of a node's bounded queues.
+
+    Example:
+        >>> queues = {queue.name: queue for queue in node.statistics().queues}
+        >>> pending = queues["calls.pending"]
+        >>> pending.policy, pending.drops
+        ('wait', 0)
+    """
 
     name: str
+    """The queue's name, such as `calls.pending`."""
     size: int
-    """With the policy `wait`, it includes the waiting callers and can exceed the bound."""
+    """The current length. With the `wait` policy, this includes blocked callers and can exceed
+    `bound`.
+    """
     bound: int
+    """The queue's capacity."""
     policy: Literal["wait", "refuse", "drop_newest", "drop_oldest", "latest"]
-    """The effect of a full queue: the caller waits or is rejected, one end is dropped, or only
-    the newest state is kept."""
+    """What happens when the queue is full: the caller waits (`wait`) or is rejected (`refuse`), an
+    item
+    is discarded (`drop_newest`, `drop_oldest`), or only the most recent state is kept (`latest`).
+    """
     drops: int
+    """How many items have been discarded or rejected, or timed out while waiting."""
 
 
 class NodeStatistics(msgspec.Struct, frozen=True):
-    """One node's view of itself and of the cluster."""
+    """A snapshot of a node's state and its view of the cluster, returned by `node.statistics()`.
+
+    Example:
+        >>> statistics = node.statistics()
+        >>> statistics.members_alive, statistics.members_dead, statistics.storage
+        (1, 0, 'ok')
+    """
 
     node: str
+    """The node's unique ID."""
     name: str
+    """The node's name."""
     address: str
+    """The `HOST:PORT` at which other nodes reach this one."""
     cluster: str
-    """The cluster id in hex; empty until the node belongs to a cluster."""
+    """The cluster ID in hex, or an empty string until the node belongs to a cluster."""
     ready: bool
+    """Whether the node has caught up with the Raft log and its storage is usable."""
     reason: str
-    """Why the node is not ready or has no leader, in one sentence; else empty."""
+    """A sentence explaining why the node isn't ready or has no leader, or an empty string."""
     role: str
+    """The node's role, such as `leader` or `follower`, or an empty string before it joins."""
     leader: str
-    """Name of the Raft leader; empty if none is known."""
+    """The name of the Raft leader, or an empty string if none is known."""
     raft_term: int
+    """The current Raft term."""
     raft_commit_index: int
+    """The index of the last log entry known to be committed."""
     raft_applied_index: int
+    """The index of the last log entry that this node has applied."""
     raft_last_index: int
+    """The index of the last entry in this node's log."""
     voters: tuple[str, ...]
-    """While the configuration changes (joint consensus), the old and the new voters."""
+    """The names of the voters. During joint consensus, this includes both the old and the new
+    ones.
+    """
     voters_may_fail: int
-    """How many more voters may fail before the group loses its quorum."""
+    """How many more voters can fail before the Raft group loses its quorum."""
     learners: tuple[str, ...]
+    """The names of the members that replicate the log without voting."""
     cluster_version: int
-    """Features of higher levels are refused, because some members do not know them yet."""
+    """The cluster version. Features that need a later one are rejected until all members
+    upgrade.
+    """
     version_held_by: tuple[str, ...]
-    """Names of the members that run an older version of microos than this node."""
+    """The names of the members that run an older version of microos than this node."""
     members_alive: int
+    """The number of live members, including this node."""
     members_suspect: int
+    """The number of members that are suspected of having failed."""
     members_dead: int
-    """Does not count members whose name a newer member uses; nor does `members_left`."""
+    """The number of members declared dead, not counting those whose name a newer member has
+    taken.
+    """
     members_left: int
+    """The number of members that left cleanly, counted like `members_dead`."""
     sessions: int
+    """The number of open sessions in the cluster."""
     health_score: int
-    """Lifeguard's local health score: 0 is healthy; a high score means that this node is slow."""
+    """The Lifeguard local health score: 0 is healthy, and a high score means this node is slow."""
     storage: str
-    """`ok`, `full` or `failed`."""
+    """The state of the node's storage: `ok`, `full` or `failed`."""
     queues: tuple[QueueStatistics, ...]
+    """The state of each of the node's bounded queues."""
     counters: dict[str, int]
+    """Cumulative event counts since the node started, by name."""
     other_clusters: tuple[str, ...] = ()
-    """Nodes with the same label and secret that belong to other clusters, one of each."""
+    """One node from each foreign cluster that has tried to connect with the same label and
+    secret.
+    """
 
 
 def link_queues(
     outboxes: Mapping[NodeId, FrameQueue], members: Sequence[GossipMember]
 ) -> Iterator[QueueStatistics]:
-    """Yield the queue of each link, under the name of the node at its other end."""
+    """Yield statistics for each link's send queue, named after the peer."""
     names = names_of(members)
     for node_id, outbox in outboxes.items():
         name, bound = f"links.{names.get(node_id, node_id)}", limits.LINK_OUTBOX_FRAMES
@@ -84,10 +128,10 @@ def link_queues(
 
 
 def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberHealth]) -> int:
-    """Return how many more voters may fail before the group loses its quorum.
+    """Return how many more voters can fail before the group loses its quorum.
 
     Args:
-        group: All members, as the autopilot sees them.
+        group: The autopilot's view of all members.
     """
     if not configuration.voters:
         return 0

@@ -1,4 +1,4 @@
-"""The background tasks of a node. They share one nursery, so an exception stops the node."""
+"""A node's background tasks. They share one nursery, so an exception in any stops the node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the parts and features of a node report diagnostic events, metrics, spans and queues."""
+"""Collects diagnostic events, metrics, spans and queue statistics from all parts of a node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class NodeTelemetry:
-    """The diagnostics of one node."""
+    """A node's metric registry, span recorder and diagnostic event bus."""
 
     def __init__(self, local: LocalNode, tasks: NodeTasks) -> None:
         self._runtime = runtime = local.runtime
@@ -30,7 +30,7 @@ class NodeTelemetry:
         )
 
     def note(self, source: str, note: object) -> None:
-        """Report a diagnostic event, and pass it to its followers."""
+        """Report a diagnostic event, and pass it to its subscribers."""
         self._runtime.observe(source, note)
         self.publish(note)
 
@@ -39,14 +39,14 @@ class NodeTelemetry:
         self._followers.setdefault(kind, []).append(callback)
 
     def publish(self, event: object) -> None:
-        """Pass an event to its followers without reporting it."""
+        """Pass an event to its subscribers without reporting it."""
         for callback in self._followers.get(type(event), ()):
             callback(event)
 
     def internal_error(self, source: str, error: Exception) -> None:
-        """Report an exception that has cost one message or one connection.
+        """Report an unexpected exception that caused a message or a connection to be dropped.
 
-        The node keeps running, unless the exception is a broken invariant.
+        The node keeps running, unless the exception indicates a broken invariant.
         """
         if isinstance(error, AssertionError):
 

@@ -41,14 +41,14 @@ COPY_EXIT_DELAY = 0.2
 """Seconds that a duplicate process keeps running, so that the original receives its `Hello`."""
 
 OTHER_CLUSTERS_MAX = 16
-"""The number of foreign clusters that are reported, because a faulty peer could invent any."""
+"""The maximum number of foreign clusters to track, since a faulty peer could invent any number."""
 
 OTHER_CLUSTER_AGE = 600.0
 """Seconds of silence after which a foreign cluster disappears from the statistics."""
 
 
 class NodeTransport:
-    """The links of one node, with the gossip and RPC drivers on top of them."""
+    """A node's links, with the gossip and RPC drivers on top of them."""
 
     def __init__(
         self,
@@ -66,10 +66,12 @@ class NodeTransport:
         self._keyring = local.shared_keyring if keys is None else keys.traffic
         self._started_at = self._clock.now()
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
-        """For each foreign cluster, when one of its nodes was last heard, and that node."""
+        """For each foreign cluster, the time of its last connection attempt and the node that made
+        it.
+        """
         self._is_copy = False
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
-        """The handlers of the channels that only exist at times. Other frames are dropped."""
+        """Handlers for the channels that come and go. Frames without a handler are dropped."""
         self.calls = CallDriver(
             clock=self._clock,
             send=self._send_calls,
@@ -138,8 +140,8 @@ class NodeTransport:
         )
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
-        # All Raft messages are urgent, so that none overtakes another. Appends are split, so none
-        # is long.
+        # All Raft messages are marked urgent, so that they stay in order. They can't hog the link,
+        # because large appends are split.
         return self.links.send(node_id, channel, body, urgent=True)
 
     def other_clusters(self) -> tuple[str, ...]:

@@ -1,30 +1,31 @@
-"""Access control. Every node decides from its own copy of the rules, without a message.
+"""Authorization. Every node decides locally, from its own replica of the policy.
 
-    the token of a call ──▶ identity ─┐
-    the link of a call ───▶ source ───┼─▶ Access ─▶ allowed, or UnauthorizedError
-    rules of the cluster ─────────────┘
+    the call's token ──▶ identity ─┐
+    the call's link ───▶ source ───┼─▶ Authorizer ─▶ allowed, or UnauthorizedError
+    the cluster's rules ───────────┘
 
-Everything that can be allowed has a name, its *resource*:
+Everything that a rule can allow or deny is named by a *resource*:
 
-| resource | what |
+| Resource | Covers |
 |---|---|
-| `orders.create` | a call of this endpoint |
-| `microos.config.set` | a command of `microos`, here `microos config set` |
-| `config.read/orders`, `config.write/orders` | a document; `NAMESPACE:orders` elsewhere |
-| `kv.read/carts`, `kv.write/carts` | a bucket of the store |
-| `event.read/order.placed`, `event.write/order.placed` | messages and durable events of a topic |
-| `db.read/shop.orders`, `db.write/shop.orders` | a table of a database |
+| `orders.create` | calls to this endpoint |
+| `microos.config.set` | an admin operation, here `microos config set` |
+| `config.read/orders`, `config.write/orders` | a document (`NAMESPACE:orders` in other namespaces) |
+| `kv.read/carts`, `kv.write/carts` | a bucket in the KV store |
+| `event.read/order.placed`, `event.write/order.placed` | a topic's messages and durable events |
+| `db.read/shop.orders`, `db.write/shop.orders` | a database table |
 
-The decision, in this order:
+A request is evaluated in this order:
 
-1. An endpoint that declares a scope always needs it.
-2. Of the rules that fit the resource, the source and the identity, the one with the highest
-   priority decides. If two have the same priority, the one that denies does.
-3. If no rule fits, an endpoint that declares a scope or is public is allowed. Anything else is
-   allowed only while no rule is about this operation: about calls, or about `kv.write`.
+1. If the endpoint declares a scope, that scope is always required.
+2. Among the rules that match the resource, the source and the identity, the highest priority wins.
+   On a tie, deny takes precedence over allow.
+3. If no rule matches, endpoints that are public or declare a scope are allowed. Everything else is
+   allowed only until the first rule is added for that kind of operation, such as calls or
+   `kv.write`, and is denied by default from then on.
 
-Buckets, documents and topics whose names begin with `microos` belong to microos itself. The rules
-do not concern them.
+Buckets, documents and topics whose names start with `microos` are internal, and rules don't apply
+to them.
 """
 
 from __future__ import annotations
@@ -42,33 +43,33 @@ from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
 
 Mode = Literal["off", "permissive", "enforce"]
-"""`off` ignores the rules, `permissive` only reports what they refuse, `enforce` refuses it."""
+"""`off` ignores the rules, `permissive` only logs violations, and `enforce` denies them."""
 
 OPERATIONS = tuple(
     f"{package}.{verb}" for package in ("config", "db", "event", "kv") for verb in ("read", "write")
 )
-"""The operations on data."""
+"""The data operations that rules can cover."""
 
 COMMAND = "microos."
-"""Begins the resources of commands."""
+"""The resource prefix of admin operations."""
 
 ANYONE = ""
-"""The scope of a rule for everybody, also without a token."""
+"""The scope of a rule that applies to everybody, including unauthenticated callers."""
 
 ANY_ACCOUNT = "*"
-"""The scope of a rule for every account."""
+"""The scope of a rule that applies to every authenticated account."""
 
 ADMIN = "admin"
-"""This scope includes the scopes of all commands."""
+"""The scope that grants every admin operation."""
 
 ADMIN_READ = "admin:read"
-"""This scope includes those of all commands that change nothing."""
+"""The scope that grants every read-only admin operation."""
 
 LEARNING = 5.0
-"""Longest wait of a call or a command until a new node knows the rules [s]."""
+"""Seconds that a call or admin operation waits for a new node to load the policy."""
 
 LEEWAY = 30.0
-"""A token is still accepted for this time after its end, because clocks differ [s]."""
+"""Seconds for which an expired token is still accepted, to allow for clock skew."""
 
 
 Text = Annotated[str, msgspec.Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
@@ -76,42 +77,67 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """The account that a valid token names."""
+    """An authenticated account, as established by a valid token.
+
+    `node.auth.verify` returns one, and a handler gets its caller's from `microos.auth.identity()`.
+    The `repr` leaves out the token, so identities are safe to log.
+
+    Example:
+        >>> identity = microos.auth.Identity("ann", frozenset({"orders:read"}))
+        >>> identity
+        <Identity ann: orders:read>
+        >>> "orders:write" in identity.scopes
+        False
+    """
 
     name: str
+    """The account name."""
     scopes: frozenset[str]
+    """The scopes that the token grants."""
     client: str = ""
-    """The account of the program that the user has logged in with. A service: its own name."""
+    """The account of the client application that the user logged in through. For a service, this is
+    its own name.
+    """
     audience: frozenset[str] = frozenset()
-    """The services that may get the token; empty: all of this cluster."""
+    """The services that the token may be sent to. If empty, it is valid throughout the cluster."""
     expires: float = float("inf")
-    """When the token ends [s since 1970]."""
+    """When the token expires, in Unix time."""
     metadata: Mapping[str, str] = {}
-    """Of the account."""
+    """The account's metadata."""
     token: str = ""
-    """Sent with the calls that a handler makes for this account."""
+    """The token itself, which is forwarded with the calls that a handler makes for this account."""
     held: frozenset[str] = frozenset()
-    """All scopes of the account. It chooses which of them a token has, so rules that deny a scope
-    must not depend on that choice."""
+    """All of the account's scopes, including those left out of this token. Deny rules match against
+    these, so that an account can't evade a rule by requesting a narrower token.
+    """
 
     def __repr__(self) -> str:
         return f"<Identity {self.name}: {' '.join(sorted(self.scopes)) or 'no scopes'}>"
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True):
-    """Allows or denies some resources."""
+    """An authorization rule, which allows or denies access to the resources that match a pattern.
+
+    Example:
+        >>> rule = microos.auth.Rule("kv.write/carts", allow=True, scope="shop", source="web")
+        >>> print(rule)
+        rule 0 allows kv.write/carts to the scope 'shop' from web
+    """
 
     resource: str
-    """A resource. `*` replaces any text without `/`."""
+    """A resource name or pattern, in which `*` matches any characters except `/`."""
     allow: bool
+    """Whether matching requests are allowed or denied."""
     scope: str = ANY_ACCOUNT
-    """Only accounts with this scope; `*`: every account, empty: everybody."""
+    """The scope that an account must have for the rule to apply. `*` matches every account, and an
+    empty string matches everybody, including unauthenticated callers.
+    """
     source: str = "*"
-    """Only calls from this service, or from those that fit a pattern. Commands have no service."""
+    """The name or pattern of the calling service. Admin operations have no calling service."""
     priority: int = 0
-    """The highest one decides."""
+    """The matching rule with the highest priority wins. On a tie, deny beats allow."""
     number: int = 0
-    """Names the rule in commands. The cluster assigns it."""
+    """The number that identifies the rule in admin commands, assigned by the cluster."""
 
     def __str__(self) -> str:
         who = {ANYONE: "everybody", ANY_ACCOUNT: "every account"}.get(self.scope)
@@ -123,54 +149,64 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AuditContext(msgspec.Struct, frozen=True, array_like=True):
-    """The origin of a change, for the audit."""
+    """Who made a change, when and where, for the audit log."""
 
     time: Number
-    """On the clock of the node [ms since 1970]."""
+    """Unix time in milliseconds, according to the submitting node."""
     by: Text
-    """The account, or the service whose program did it."""
+    """The account that made the change, or the service if application code made it."""
     node: Text
-    """Name of the node."""
+    """The name of the submitting node."""
 
     def record(self, revision: int, action: str, target: str, details: str) -> AuditRecord:
-        """Return the audit record of a change with this origin."""
+        """Build the audit record for a change made in this context."""
         return AuditRecord(self.time / 1000, self.by, self.node, action, target, details, revision)
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """Whether something is allowed, and why."""
+    """The result of evaluating the authorization policy for one request.
+
+    Example:
+        >>> rule = microos.auth.Rule("orders.*", allow=False, number=7)
+        >>> decision = microos.auth.Decision(False, str(rule), rule)
+        >>> if not decision.allowed:
+        ...     print(decision.why)
+        rule 7 denies orders.* to every account
+    """
 
     allowed: bool
+    """Whether the request is allowed."""
     why: str
+    """A human-readable explanation, such as a description of the deciding rule."""
     rule: Rule | None = None
-    """The rule that decided, if one did."""
+    """The deciding rule, or None if no rule matched."""
 
 
 class AccessDenied(msgspec.Struct, frozen=True):
-    """Something was refused, or would be if the rules were enforced."""
+    """A request was denied, or would have been if the policy were enforced."""
 
     _logged_as = ("warning", "refused")
 
     resource: str
     account: str
-    """Empty: unknown."""
+    """Empty if the caller is unauthenticated."""
     source: str
     why: str
     enforced: bool
 
 
 class AccessPolicy:
-    """The rules, prepared for fast decisions. Immutable, apart from its caches."""
+    """A set of rules, compiled for fast evaluation. Immutable apart from its caches."""
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
         self.rules = tuple(
             sorted(rules, key=lambda rule: (-rule.priority, rule.allow, rule.number))
         )
-        """The first one that fits decides."""
+        """The rules in order of precedence: the first match wins."""
         self._patterns = [(_pattern(rule.resource), _pattern(rule.source)) for rule in self.rules]
         resources = [rule.resource.partition("/") for rule in self.rules]
         self._data = [_pattern(operation) for operation in {r[0]: None for r in resources if r[1]}]
-        """The operations with data that rules are about."""
+        """Patterns for the data operations that at least one rule covers."""
         names = {name.startswith(COMMAND) for name, slash, _ in resources if not slash}
         self._has_calls, self._has_commands = False in names, True in names
         self._fitting: dict[tuple[str, str], tuple[bool, tuple[Rule, ...]]] = {}
@@ -186,12 +222,12 @@ class AccessPolicy:
         scope: str | None = None,
         public: bool = False,
     ) -> Decision:
-        """Return whether the rules allow something. Cost: 0.3 µs if it was asked before.
+        """Evaluate the rules for a request. A cached decision takes 0.3 µs.
 
         Args:
-            scopes: Of the token; None without one.
-            held: Those of its account, for rules that deny.
-            scope: That the endpoint declares.
+            scopes: The token's scopes, or None if there is no token.
+            held: All of the account's scopes, which deny rules match against.
+            scope: The scope that the endpoint declares.
             public: Whether the endpoint is declared public.
         """
         asked = (resource, source, scopes, held, scope, public)
@@ -231,7 +267,7 @@ class AccessPolicy:
         return Decision(False, "no rule allows it")
 
     def may_allow(self, resource: str, source: str) -> bool:
-        """Return whether the rules allow something to any account at all."""
+        """Return whether there is any account that the rules would allow this to."""
         has_rules, fitting = self._rules_for(resource, source)
         for rule in fitting:
             if rule.allow or rule.scope == ANYONE:
@@ -239,7 +275,9 @@ class AccessPolicy:
         return not has_rules
 
     def _rules_for(self, resource: str, source: str) -> tuple[bool, tuple[Rule, ...]]:
-        """Return whether any rule is about this operation, and those that fit, in order."""
+        """Return whether any rule covers this kind of operation, and the matching rules in
+        order.
+        """
         known = self._fitting.get((resource, source))
         if known is not None:
             return known
@@ -261,12 +299,12 @@ class AccessPolicy:
 
 
 def _pattern(text: str) -> re.Pattern[str]:
-    """Return a pattern in which `*` replaces any text without `/`."""
+    """Compile a pattern in which `*` matches any characters except `/`."""
     return re.compile("[^/]*".join(map(re.escape, text.split("*"))))
 
 
 def check_resource(pattern: str) -> None:
-    """Raise a ValueError unless a rule can be about this resource."""
+    """Raise `ValueError` unless `pattern` is a valid resource for a rule."""
     operation, slash, name = pattern.partition("/")
     known = slash and any(_pattern(operation).fullmatch(each) for each in OPERATIONS)
     is_named = slash or "." in operation or "*" in operation
@@ -283,41 +321,48 @@ def check_resource(pattern: str) -> None:
 
 
 def command_scope(needed: str, scopes: Collection[str]) -> str:
-    """Return which scope of an account allows a command; `needed` if none does.
+    """Return the scope in `scopes` that grants an admin operation, or `needed` if none does.
 
     Args:
-        needed: The scope of the command, such as `config:write`.
+        needed: The operation's own scope, such as `config:write`.
     """
     general = (ADMIN, ADMIN_READ) if needed.endswith(":read") else (ADMIN,)
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
 
 
 _OWN = re.compile(r"microos[.:]")
-"""Begins the names of data of microos itself. Documents of its namespace are `microos:NAME`."""
+"""The prefix of microos's internal data. Its config documents are named `microos:NAME`."""
 
 
 class Actor(msgspec.Struct, frozen=True):
-    """The account for which a command runs."""
+    """The caller on whose behalf an admin operation runs."""
 
     identity: Identity | None
-    """None: it has sent no valid token."""
+    """None if the caller didn't present a valid token."""
 
 
 class acting_as:
-    """Act for an account while a block runs: calls made in the block carry the account's token.
-
-        with acting_as(await node.auth.verify(token)):
-            await node.call(latest)
+    """A context manager that makes calls on behalf of an account, by attaching its token to them.
 
     The identity ends with the block, even in tasks and threads that were started in the block and
-    outlive it. Their later calls carry no token at all, so that work which a user has triggered
-    never gains the rights of this service. Such a task can enter a block of its own.
+    outlive it. Their later calls carry no token at all, so that work triggered by a user never
+    gains
+    this service's privileges. Such a task can enter a block of its own.
 
     Args:
-        identity: From `node.auth.verify`. With None, calls carry this service's own token.
+        identity: An identity from `node.auth.verify`. If None, calls carry this service's own
+            token.
 
     Raises:
         RuntimeError: If the same object is entered a second time.
+
+    Example:
+        >>> ann = microos.auth.Identity("ann", frozenset({"orders:read"}))
+        >>> with microos.auth.acting_as(ann):
+        ...     print(microos.auth.identity())
+        <Identity ann: orders:read>
+        >>> print(microos.auth.identity())
+        None
     """
 
     __slots__ = ("_identity", "_token")
@@ -348,18 +393,18 @@ _acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
 
 
 def current_identity() -> Identity | None:
-    """Return the account of the running request or handler; None without a valid token."""
+    """Return the identity of the current request or handler, or None if it has no valid token."""
     acting = _acting.get()
     return None if acting is None else acting._identity
 
 
 def has_user() -> bool:
-    """Return whether the running code works for an account, or was started by code that did."""
+    """Return whether the current code acts for an account, or was started by code that did."""
     return _acting.get() is not None
 
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
-"""Set while a command of `microos` or of the HTTP API runs. Otherwise the program itself acts."""
+"""Set while an admin operation runs. When it is unset, the application acts as itself."""
 
 
 async def _unverified(token: str) -> Identity:
@@ -375,11 +420,11 @@ async def _not_renewed(refused: str, deadline: float) -> str:
 
 
 class Authorizer:
-    """Decides what other nodes, and the program of this node, are allowed to do.
+    """Authorizes requests from other nodes and from this node's own application.
 
     Args:
         source: The first service of this process.
-        observe: Receives each `AccessDenied`.
+        observe: Called with each `AccessDenied` event.
     """
 
     def __init__(self, source: str, observe: Callable[[AccessDenied], None]) -> None:
@@ -389,27 +434,29 @@ class Authorizer:
         self.policy = AccessPolicy()
         self.mode: Mode = "off"
         self.is_known = True
-        """Whether this node knows the rules. A new node learns them when it joins the cluster."""
+        """Whether this node has loaded the policy, which a new node does when it joins."""
         self.learn: Callable[[float], Awaitable[None]] = _learned
-        """Gets the newest rules within a timeout; raises a NoQuorumError if it cannot."""
+        """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
-        """The account of this service, if it has one."""
+        """This service's own account, if it has one."""
         self.known: Callable[[str], Identity | None] = lambda token: None
-        """Returns the identity of a token that was checked before."""
+        """Looks up a token that has already been verified."""
         self.verify: Callable[[str], Awaitable[Identity]] = _unverified
-        """Checks a token, and returns its identity."""
+        """Verifies a token and returns its identity."""
         self.guards_data = False
-        """Whether any rule is about data. Features test it first, because it costs nothing."""
+        """Whether any rule covers data. Features check this flag first, as a fast path."""
         self.on_change: list[Callable[[], None]] = []
-        """Called after each change of the rules or their mode."""
+        """Callbacks to run whenever the rules or the mode change."""
         self.streams: dict[Callable[[], None], str] = {}
-        """By the function that ends it: the token of each running call with streams."""
+        """The token of each running streaming call, keyed by the function that aborts the call."""
         self.renewed: Callable[[str, float], Awaitable[str]] = _not_renewed
-        """Waits until a deadline for the token of this service that replaces a refused one; returns
-        an empty text if there is none."""
+        """Waits until a deadline for this service to replace a rejected token. Returns the new
+        token, or
+        an empty string if there is none.
+        """
 
     def replace(self, rules: Iterable[Rule], mode: Mode) -> None:
-        """Use other rules from now on."""
+        """Switch to a new set of rules and a new mode."""
         rules = tuple(rules)
         if rules == self._rules and mode == self.mode:
             return
@@ -421,17 +468,19 @@ class Authorizer:
             callback()
 
     def actor(self) -> str:
-        """Return who acts now, for the audit: the account of a command, or this program."""
+        """Return the name to audit: the account running an admin operation, or else this
+        service.
+        """
         acting = actor.get()
         if acting is None:
             return self.source
         return "" if acting.identity is None else acting.identity.name
 
     def require(self, operation: str, name: str) -> None:
-        """Raise an UnauthorizedError unless this program may do something with data.
+        """Raise `UnauthorizedError` unless the current actor may perform a data operation.
 
         Args:
-            operation: Such as `kv.read`.
+            operation: One of `OPERATIONS`, such as `kv.read`.
         """
         if not self.guards_data or _OWN.match(name):
             return
@@ -440,7 +489,7 @@ class Authorizer:
         self.check(f"{operation}/{name}", source, identity)
 
     def allows(self, operation: str, name: str) -> bool:
-        """Return whether this program may do something with data. The arguments are as above."""
+        """Like `require`, but return False instead of raising."""
         try:
             self.require(operation, name)
         except UnauthorizedError:
@@ -448,9 +497,11 @@ class Authorizer:
         return True
 
     def accepts(self, operation: str, name: str, source: str) -> bool:
-        """Return whether a program on another node may have done something with data.
+        """Return whether to accept a data operation that another node has submitted.
 
-        Only its service is known here. So the answer is False only if no account may do it there.
+        Only the remote service is known here, not the account, so this returns False only if the
+        rules
+        deny the operation to every account in that service.
         """
         resource = f"{operation}/{name}"
         if not self.guards_data or _OWN.match(name) or self.policy.may_allow(resource, source):
@@ -461,7 +512,7 @@ class Authorizer:
         return not is_enforced
 
     async def identify(self, token: str) -> tuple[Identity | None, str]:
-        """Return the account that a token names, or None and the reason."""
+        """Authenticate a token. Return its identity, or None and the reason that it is invalid."""
         if not token:
             return None, ""
         try:
@@ -472,11 +523,14 @@ class Authorizer:
     async def admit(
         self, endpoint: str, source: str, token: str, *, scope: str | None, public: bool
     ) -> Identity | None:
-        """Return the account for which a call is made; raise an UnauthorizedError if it may not.
+        """Authenticate and authorize an incoming call, and return the caller's identity.
 
         Args:
             source: The calling service.
-            scope, public: What the endpoint declares.
+            scope, public: As declared by the endpoint.
+
+        Raises:
+            UnauthorizedError: If the call is denied.
         """
         if not self.is_known and not public:
             await self.learn(LEARNING)
@@ -496,11 +550,11 @@ class Authorizer:
         public: bool = False,
         fault: str = "",
     ) -> None:
-        """Raise an UnauthorizedError unless something is allowed.
+        """Raise `UnauthorizedError` unless `identity` may access `resource`.
 
         Args:
-            scope, public: What the endpoint declares.
-            fault: Why there is no identity although a token was sent.
+            scope, public: As declared by the endpoint.
+            token_error: Why the token is invalid, if one was sent.
         """
         scopes = None if identity is None else identity.scopes
         if scope is not None and (scopes is None or scope not in scopes):
@@ -524,14 +578,14 @@ class Authorizer:
         fault: str = "",
         over_http: bool = False,
     ) -> None:
-        """Raise an UnauthorizedError unless a command of `microos` or of the HTTP API is allowed.
+        """Raise `UnauthorizedError` unless `identity` may run an admin operation.
 
-        No rule can keep an account with the scope `admin` from changing the rules.
+        An account with the `admin` scope can always edit the policy, so no rule can lock it out.
 
         Args:
-            scope: The command needs it, or `admin`, while the rules are enforced.
-            fault: Why there is no identity although a token was sent.
-            over_http: The scope is needed in every mode, because the token is the only proof.
+            scope: The scope that the operation requires in `enforce` mode. `admin` also grants it.
+            token_error: Why the token is invalid, if one was sent.
+            over_http: Require the scope in every mode, because the token is the only credential.
         """
         if self.mode == "off" and not over_http:
             return
@@ -556,11 +610,10 @@ class Authorizer:
         *,
         is_enforced: bool = True,
     ) -> None:
-        """Report a refusal. If it is enforced, raise an UnauthorizedError that says how to get the
-        right.
+        """Report a denial and, if it is enforced, raise an error that explains how to get access.
 
         Args:
-            scope: That the account lacks. None: a rule decided.
+            scope: The scope that the account lacks, or None if a rule denied the request.
         """
         name = "" if identity is None else identity.name
         self._observe(AccessDenied(resource, name, source, fault or why, is_enforced))
@@ -590,16 +643,18 @@ class Authorizer:
 
     @staticmethod
     def was_refused(endpoint: str, error: MicroosError) -> bool:
-        """Return whether a call was refused before its handler ran, because of its token."""
+        """Return whether a call failed authentication, in which case its handler never ran."""
         return error.reason == "unauthenticated" and error.facts.get("refused") == endpoint
 
     def token_for(self, service: str) -> str:
-        """Return the token to send with a call; empty if there is none."""
+        """Return the token to send with a call to `service`, or an empty string."""
         identity = current_identity()
         if identity is None:
-            # Neither a command nor a task that outlives its user's request gets this node's rights.
+            # Admin operations and tasks that outlive their user's request must not get this node's
+            # privileges.
             identity = self.own if actor.get() is None and not has_user() else None
         elif identity.audience and service not in identity.audience:
-            # Users choose the audience of their tokens. They must not get other rights by it.
+            # Users choose their token's audience, so falling back to the service's token here would
+            # let them escalate their privileges.
             return ""
         return "" if identity is None else identity.token

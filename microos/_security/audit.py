@@ -18,7 +18,17 @@ from microos.errors import RemoteProtocolError
 
 
 class AuditRecord(msgspec.Struct, frozen=True, gc=False):
-    """A login, or a change to an account, rule, key, machine or config document."""
+    """An entry in the audit log: a login, or a change to an account, rule, key, machine or
+    document.
+
+    Example:
+        >>> record = microos.auth.AuditRecord(
+        ...     time=1767225600.0, actor="ann", node="web-1", action="set config",
+        ...     target="orders", details="raise the limit", revision=42,
+        ... )
+        >>> print(f"{record.actor}: {record.action} {record.target} ({record.details})")
+        ann: set config orders (raise the limit)
+    """
 
     time: float
     """The Unix time of the change, according to the node that submitted it."""

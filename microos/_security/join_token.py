@@ -1,9 +1,10 @@
-"""The join token: the only thing that a new machine needs to join a cluster.
+"""Join tokens. A token is all that a new machine needs to join a cluster.
 
     mo1.lqRzaG9wrjEwLjAuMC41Ojc5NDbEIH…      base64url of a MessagePack array
 
-It contains the key of the node that has created it. So the new machine recognises its cluster
-before it knows any secret of it. The cluster stores only the SHA-256 of the token's secret.
+A token pins the public key of the node that issued it, so the new machine can authenticate the
+cluster before it holds any cluster secret. The cluster stores only the SHA-256 hash of the token's
+secret.
 """
 
 from __future__ import annotations
@@ -19,22 +20,22 @@ from microos._base.types import parse_address
 PREFIX = "mo1."
 
 SECRET_SIZE = 16
-"""[bytes]"""
+"""The length of a token's secret, in bytes."""
 
 
 class JoinToken(msgspec.Struct, frozen=True, array_like=True):
-    """The parts of a join token."""
+    """A parsed join token."""
 
     label: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
-    """Of the cluster."""
+    """The cluster label."""
     address: str
-    """HOST:PORT of the node that has created the token."""
+    """The `HOST:PORT` of the issuing node."""
     key: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-    """The public key in the certificates of this node."""
+    """The public key in the issuing node's certificates."""
     secret: Annotated[bytes, msgspec.Meta(min_length=SECRET_SIZE, max_length=SECRET_SIZE)]
 
     def __str__(self) -> str:
-        """Return the text that `parse_token` reads."""
+        """Serialize the token in the format that `parse_token` reads."""
         data = msgspec.msgpack.encode(self)
         return PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
@@ -43,10 +44,11 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 def parse_token(text: str) -> JoinToken:
-    """Return the parts of a join token.
+    """Parse a join token.
 
     Raises:
-        ValueError: It is not one. The message is one line and shows no part of it.
+        ValueError: If the token is malformed. The message is a single line and never includes any
+            part of the token.
     """
     try:
         if not text.startswith(PREFIX):

@@ -1,26 +1,27 @@
-"""The cluster's keys for encryption, and the detection of replayed datagrams.
+"""The cluster's encryption keys, and replay protection for datagrams.
 
     secret "B,A" ─▶ encrypt with B, decrypt with A or B
 
-    To rotate from A to B, apply each step on all nodes before the next one:  A ▶ A,B ▶ B,A ▶ B
+    To rotate from A to B, roll out each step to all nodes before the next:  A ▶ A,B ▶ B,A ▶ B
 
-| derived from a key | how | used for |
+| Derived value | Derivation | Used for |
 |---|---|---|
-| key id, 1..255 | 1 + first byte of SHA-256("microos key id 1" + key) mod 255 | choosing the key |
-| subkey of a sender | HKDF, info = "microos gossip 1" + boot id in 8 bytes | datagrams |
-| seed of the certificate authority | HKDF, info = "microos ca 1" | certificates |
-| subkey of values | HKDF, info = "microos config 1" | secrets of the config, certificates |
+| key ID, 1..255 | 1 + first byte of SHA-256("microos key id 1" + key) mod 255 | selecting the key |
+| sender subkey | HKDF, info = "microos gossip 1" + 8-byte boot ID | datagrams |
+| certificate authority seed | HKDF, info = "microos ca 1" | certificates |
+| stored value subkey | HKDF, info = "microos config 1" | config secrets, certificates |
 
-HKDF is HKDF-SHA256 of the key with the cluster label as salt.
+HKDF is HKDF-SHA256 over the key, salted with the cluster label.
 
-Datagrams are sealed with AES-256-GCM under the subkey of their sender. The nonce is 4 zero bytes
-and the packet counter. The associated data is the packet header. Each subkey belongs to one start
-of one process, so nonces never repeat. A shared key with random nonces would approach its bound of
-2^32 packets within a month. A holder of a cluster key can impersonate any member.
+Datagrams are encrypted with AES-256-GCM under their sender's subkey. The nonce is four zero bytes
+followed by the packet counter, and the associated data is the packet header. Each subkey belongs to
+a single run of a single process, so nonces never repeat, whereas a shared key with random nonces
+would approach its limit of 2^32 packets within a month. Anyone who holds a cluster key can
+impersonate any member.
 
-The keyring stores a subkey only after a packet from that sender was authenticated. A packet from an
-outsider therefore costs one key derivation and no memory. The first `Keyring` loads `cryptography`,
-so nodes without a secret never load it.
+A subkey is cached only after a packet from its sender has been authenticated, so a packet from an
+outsider costs one key derivation and no memory. `cryptography` is imported by the first `Keyring`,
+which means that nodes without a secret never load it.
 
 Source: RFC 5869 (HKDF), NIST SP 800-38D (GCM), RFC 6479 (replay window).
 """
@@ -39,28 +40,30 @@ from microos.errors import RemoteProtocolError
 
 
 class DecryptionError(RemoteProtocolError):
-    """The data was not encrypted or authenticated with a key of this cluster.
+    """The data was not encrypted or authenticated with one of this cluster's keys.
 
-    Reasons: `plain`, `sealed` (this node has no key), `unknown_key`, `forged`, `unauthenticated`.
+    `reason` is `plain`, `sealed` (this node has no key), `unknown_key`, `forged` or
+    `unauthenticated`.
     """
 
     reason = "forged"
 
 
-# Keys as texts.
+# Parsing and formatting keys.
 
 
 def format_key(key: bytes) -> str:
-    """Return a key in base64, as users write it."""
+    """Encode a key in base64, the form used in settings."""
     assert len(key) == limits.KEY_SIZE
     return base64.b64encode(key).decode()
 
 
 def parse_keys(secret: str) -> tuple[bytes, ...]:
-    """Return the keys in a secret; the first one encrypts.
+    """Parse a comma-separated secret into its keys, primary key first.
 
     Raises:
-        ValueError: The secret is invalid. The message is one line and shows no part of the secret.
+        ValueError: If the secret is invalid. The message is a single line and never includes any
+            part of the secret.
     """
     parts = [part.strip() for part in secret.split(",")]
     if len(parts) > limits.KEYS_MAX:
@@ -93,21 +96,21 @@ def _parse_key(text: str, position: int) -> bytes:
 
 
 def key_id(key: bytes) -> int:
-    """Return a number that identifies the key without revealing it. Range 1..255."""
+    """Return a number from 1 to 255 that identifies the key without revealing it."""
     return 1 + hashlib.sha256(b"microos key id 1" + key).digest()[0] % 255
 
 
 class Keyring:
-    """The keys of one node.
+    """A primary key that encrypts, together with any others that are accepted for decryption.
+
+    The first instance imports `cryptography`, which takes 20 ms and 8 MB. Encrypting a datagram
+    takes
+    1 µs, and deriving the subkey for a new sender takes 10 µs.
 
     Args:
         keys: The result of `parse_keys`.
-        label: The cluster label. Clusters with different labels cannot read each other, even with
-            the same key.
-
-    Cost:
-        The first instance loads `cryptography`: 20 ms, 8 MB. Sealing takes 1 µs, a new sender 10
-        µs.
+        label: The cluster label. Clusters with different labels can't decrypt each other's traffic,
+            even if they share a key.
     """
 
     def __init__(self, keys: Sequence[bytes], label: str) -> None:
@@ -126,7 +129,7 @@ class Keyring:
         self._keys: dict[int, bytes] = {}
         self._ciphers: dict[tuple[int, BootId], Any] = {}
         self.version = 0
-        """Incremented by `replace`. Objects derived from the keys must then be created again."""
+        """Incremented by `replace`, to invalidate objects derived from the keys."""
         self.replace(keys)
 
     def __repr__(self) -> str:
@@ -134,16 +137,16 @@ class Keyring:
 
     @property
     def primary_id(self) -> int:
-        """The id of the key that encrypts."""
+        """The ID of the primary key."""
         return next(iter(self._keys))
 
     @property
     def first(self) -> bytes:
-        """The key that encrypts."""
+        """The primary key."""
         return self._keys[self.primary_id]
 
     def replace(self, keys: Sequence[bytes]) -> None:
-        """Use these keys from now on; the first one encrypts. Open connections are not affected."""
+        """Switch to `keys`, primary key first. Open connections are not affected."""
         assert 0 < len(keys) <= limits.KEYS_MAX
         self._keys = {key_id(key): key for key in keys}
         assert len(self._keys) == len(keys)
@@ -151,12 +154,12 @@ class Keyring:
         self.version += 1
 
     def encrypt(self, sender: BootId, counter: int, head: bytes, payload: bytes) -> bytes:
-        """Return the payload encrypted with the first key; it is 16 bytes longer.
+        """Encrypt a datagram's payload with the primary key, which adds 16 bytes.
 
         Args:
-            sender: The boot id of this process.
-            counter: The packet counter. It must never repeat within one boot id.
-            head: The plaintext header. It is authenticated together with the payload.
+            sender: The boot ID of this process.
+            counter: The packet counter, which must never repeat for a given boot ID.
+            head: The plaintext header, which is authenticated along with the payload.
         """
         cipher = self._cipher_of(self.primary_id, sender)
         self._remember((self.primary_id, sender), cipher)
@@ -164,11 +167,11 @@ class Keyring:
         return sealed
 
     def decrypt(self, key: int, sender: BootId, counter: int, head: bytes, sealed: bytes) -> bytes:
-        """Return the decrypted payload.
+        """Authenticate and decrypt a datagram's payload.
 
         Raises:
-            DecryptionError: `unknown_key`: this keyring has no key with this id. `forged`: authentication
-                failed.
+            DecryptionError: If no key has this ID (`unknown_key`), or authentication fails
+                (`forged`).
         """
         if key not in self._keys:
             raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
@@ -183,20 +186,22 @@ class Keyring:
         return payload
 
     def encrypt_value(self, data: bytes, nonce: bytes) -> bytes:
-        """Return data sealed for storage: key id, nonce and ciphertext.
+        """Encrypt a value for storage. The result consists of the key ID, nonce and ciphertext.
 
         Args:
-            nonce: 12 random bytes. There are far fewer stored values than 2^32.
+            nonce: 12 random bytes. Random nonces are safe here because there are far fewer than
+                2^32
+                stored values.
         """
         cipher = self._cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
         sealed: bytes = cipher.encrypt(nonce, data, None)
         return bytes([self.primary_id]) + nonce + sealed
 
     def decrypt_value(self, sealed: bytes) -> bytes:
-        """Return the data that `encrypt_value` has sealed.
+        """Decrypt the result of `encrypt_value`.
 
         Raises:
-            DecryptionError: As `open`.
+            DecryptionError: For the same reasons as `decrypt`.
         """
         key, nonce = sealed[0] if sealed else 0, sealed[1:13]
         if key not in self._keys:
@@ -211,11 +216,11 @@ class Keyring:
         return data
 
     def is_current(self, sealed: bytes) -> bool:
-        """Return whether `encrypt_value` has sealed this with the key that encrypts now."""
+        """Return whether a stored value is encrypted with the current primary key."""
         return sealed[:1] == bytes([self.primary_id])
 
     def authorities(self) -> dict[int, bytes]:
-        """Return the certificate authority seed of each key by key id, the encrypting key first."""
+        """Map each key ID to its certificate authority seed, primary key first."""
         return {id: self._derive(key, b"microos ca 1") for id, key in self._keys.items()}
 
     def _cipher_of(self, key: int, sender: BootId) -> Any:
@@ -253,18 +258,20 @@ class ReplayWindows:
 
     def __init__(self) -> None:
         self._windows: dict[BootId, tuple[int, int]] = {}
-        """(highest counter, bitmap) by sender; bit i means that counter `highest - i` was
-        accepted. The sender whose window moved least recently comes first."""
+        """Each sender's (highest counter, bitmap), where bit i is set if counter `highest - i` has
+        been
+        accepted. Ordered by when the window last advanced, oldest first.
+        """
 
     def knows(self, sender: BootId) -> bool:
         return sender in self._windows
 
     def begin(self, sender: BootId, counter: int, recent: int) -> None:
-        """Start the window of a sender; remove the least recent sender if there are too many.
+        """Open a window for a sender, evicting the least recently active one if necessary.
 
         Args:
-            counter: The counter of a packet known to be recent.
-            recent: Accept at most this many counters below it. Lower ones count as replayed.
+            counter: The counter of a packet that is known to be fresh.
+            recent: How many counters below it are still acceptable. Older ones count as replays.
         """
         assert 0 <= recent < limits.REPLAY_WINDOW
         if sender not in self._windows and len(self._windows) >= limits.SENDERS_MAX:
@@ -285,7 +292,8 @@ class ReplayWindows:
         else:
             # A jump beyond the window clears it. Shifting by the jump would need unbounded memory.
             kept = taken << -age if -age < limits.REPLAY_WINDOW else 0
-            self._windows.pop(sender, None)  # Move to the end: active senders are removed last.
+            # Reinsert at the end, so that active senders are evicted last.
+            self._windows.pop(sender, None)
             self._windows[sender] = (counter, kept & _WINDOW_MASK | 1)
         return True
 

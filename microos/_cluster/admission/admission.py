@@ -1,21 +1,22 @@
-"""Admits machines with a join token, excludes them again, and replaces the traffic key.
+"""Admits machines that present a join token, revokes them, and rotates the traffic key.
 
-    new machine                               any node
-      token, own public key ─────────────────▶  Join ─▶ log: registered with this key
-                            ◀─────────────────  keys of the cluster, all members
+    new machine                        any member
+      token, public key ────────────▶  RegisterMember ─▶ Raft log: the key is registered
+                        ◀────────────  the cluster's keys and its member list
 
-Every node compares the public key in a certificate with the registered one (`objection`). So only
-the machine that has the private key can be this member. The machine stores its keys in the file
-`member`, and never needs a token again.
+Every node checks the public key in a peer's certificate against the registered one
+(`rejection_reason`), so only the machine that holds the private key can act as that member. The
+machine saves its keys in the `member` file and never needs a token again.
 
-The traffic key is replaced every day, and when a member is excluded. Certificates are signed by an
-authority that is derived from this key, so they end with it. A node that was away meanwhile has an
-old key. It proves its registered key to any member that it knows, and gets the present one.
+The traffic key is rotated daily and whenever a member is revoked. Certificates are signed by an
+authority derived from this key, so they expire with it. A node that was offline during a rotation
+proves its registered key to any member it knows, and receives the current traffic key in return.
 
-Another secret seals stored values and backups. It is replaced together with the traffic key if an
-operator replaces that or excludes a member. The leader then seals all values again.
+Stored values and backups are encrypted with a separate secret. That secret is rotated along with
+the traffic key when an operator requests a rotation or revokes a member, after which the leader
+re-encrypts all values.
 
-`credentials.py` is the side of the machine that asks, and `keys.py` holds the current keys.
+`credentials.py` implements the joining machine's side, and `keys.py` holds the current keys.
 """
 
 from __future__ import annotations
@@ -74,22 +75,22 @@ from microos.errors import (
 from microos.gossip.members import MemberState
 
 KEY_LIFETIME = 24 * 3600.0
-"""The traffic key is replaced after this time [s]."""
+"""Seconds after which the traffic key is rotated."""
 
 
 POLL_INTERVAL = 2.0
-"""How often a node checks whether it must replace or request the traffic key [s]."""
+"""Seconds between checks of whether the traffic key must be rotated or fetched."""
 
 
 COMMIT_TIMEOUT = 1.5
-"""Longest wait of the node that admits it for the log [s]. The handshake ends a little later."""
+"""Seconds that the admitting node waits for a commit, just short of the handshake timeout."""
 
 REMOVE_AFTER = 600.0
 """Seconds of absence after which a node without a data directory needs a new token."""
 
 
 class MemberRevoked(msgspec.Struct, frozen=True):
-    """A member was excluded."""
+    """A member's credentials were revoked."""
 
     _logged_as = ("warning", "revoked")
 
@@ -98,7 +99,7 @@ class MemberRevoked(msgspec.Struct, frozen=True):
 
 
 class Admission:
-    """Changes the registry of members, and admits machines on behalf of the cluster."""
+    """Maintains the member registry, and admits machines on behalf of the cluster."""
 
     def __init__(
         self,
@@ -132,11 +133,11 @@ class Admission:
 
     @property
     def valid_until(self) -> float:
-        """When the present certificates of all members end at the latest [s since 1970]."""
+        """The Unix time by which all members' current certificates expire."""
         return self.registry.key_time + KEY_LIFETIME
 
     def on_event(self, event: object) -> None:
-        """Use a new traffic key, and shut out excluded members."""
+        """React to a registry change by adopting any new keys and disconnecting revoked members."""
         version = self.keys.secrets.version
         self.keys.apply_registry()
         for member in self.keys.members.values():
@@ -157,17 +158,18 @@ class Admission:
         if any(member.node_id == node_id for member in self._directory.all()):
             self._directory.forget(node_id)
 
-    # Requests of operators.
+    # Admin operations.
 
     async def create_token(
         self, services: Collection[str], ttl: float, uses: int, timeout: float
     ) -> str:
-        """Return a new join token.
+        """Issue a new join token.
 
         Args:
-            services: The only services that the new members may announce. Empty: all.
-            ttl: [s]
-            uses: How many machines can join with it.
+            services: The services that the new members may announce. If empty, they may announce
+                any.
+            ttl: Seconds until the token expires.
+            uses: How many machines can join with the token.
         """
         if self._must_register():
             await self._register()
@@ -182,15 +184,15 @@ class Admission:
         )
 
     async def revoke(self, name: str, timeout: float) -> None:
-        """Exclude the member with a name or an id.
+        """Revoke the member with the given name or ID.
 
         Raises:
-            ConflictError: There is not exactly one such member.
-            UnavailableError: Too few voters would remain.
+            ConflictError: Unless exactly one member matches.
+            UnavailableError: If too few voters would remain.
         """
         present = self.registry.remaining()
         found = [node_id for node_id, member in present.items() if name in (node_id, member.name)]
-        # A machine whose log was damaged has several ids.
+        # A machine that rejoined after log corruption has several IDs but one key.
         if len({present[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
@@ -200,14 +202,15 @@ class Admission:
         await self.rotate(timeout, found[0])
 
     async def rotate(self, timeout: float, revoked: str = "", *, with_secret: bool = True) -> None:
-        """Replace the traffic key, and exclude the member with an id.
+        """Rotate the traffic key, optionally revoking a member.
 
         Args:
-            with_secret: Also replace the secret that seals stored values.
+            revoked: The ID of the member to revoke.
+            with_secret: Whether to also rotate the secret that encrypts stored values.
 
         Raises:
-            ConflictError: There is no such member (`absent`).
-            UnavailableError: Too few voters would remain.
+            ConflictError: If there is no such member (`absent`).
+            UnavailableError: If too few voters would remain.
         """
         from microos._net.certificates import encrypt_for
 
@@ -217,7 +220,7 @@ class Admission:
                 await self._reencryption.run_once()  # The oldest secret is about to be dropped.
             present = self.keys.credentials.cluster
             remaining, key = self.registry.remaining(without=revoked), self._new_key()
-            # In each attempt, because another request may just have excluded a voter.
+            # Check on every attempt, because a concurrent request may have revoked a voter.
             if revoked and not self._keeps_majority(remaining.keys()):
                 raise UnavailableError(
                     "the cluster would lose its majority of voters; first start the voters that "
@@ -240,10 +243,10 @@ class Admission:
                 return
             except ConflictError as error:
                 if error.reason != "version" or self._clock.now() >= deadline:
-                    raise  # Otherwise a machine has just joined.
+                    raise  # A version conflict only means that a machine has just joined.
 
     def _new_key(self) -> bytes:
-        """Return a random key whose id differs from those of the present ones."""
+        """Generate a random key whose ID doesn't collide with any current key."""
         present = self.keys.credentials.cluster
         ids = set(map(key_id, (present.traffic, *present.secrets)))
         while True:
@@ -252,16 +255,18 @@ class Admission:
                 return key
 
     def _about(self) -> AuditContext:
-        """Return who sends a command now, for the audit."""
         return AuditContext(int(self._clock.wall() * 1000), self._access.actor(), self._me.name)
 
-    # Admission of others.
+    # Admitting other machines.
 
     async def serve(self, connection: HandshakeConnection) -> LinkMessage:
-        """Return the answer to a machine that lacks the keys of the cluster.
+        """Handle an admission request from a machine that lacks the cluster's keys.
+
+        Returns:
+            The response to send.
 
         Raises:
-            DecryptionError, RemoteProtocolError: It breaks the protocol.
+            DecryptionError, RemoteProtocolError: If the machine violates the protocol.
         """
         if self._sealer is None:
             self._sealer = admission_tls(
@@ -274,7 +279,7 @@ class Admission:
         member = ask.member
         known = self.keys.members.get(member.node_id)
         if known is None or (ask.token and known.key != member.key):
-            # Strangers must not be able to fill the log.
+            # Validate locally first, so that outsiders can't flood the Raft log.
             if ask.token:
                 token = self.registry.tokens.get(hashlib.sha256(ask.token).digest())
                 if token is None or not token.uses:
@@ -302,10 +307,10 @@ class Admission:
             return Bye("revoked")
         return self.keys.credentials.cluster
 
-    # The task of this node.
+    # Background maintenance.
 
     async def run(self) -> None:
-        """Save new keys, register the first member, and replace an old traffic key."""
+        """Save new keys, register the first member, and rotate the traffic key when it is due."""
         had_leader = True
         while True:
             self._awake = trio.Event()
@@ -329,7 +334,7 @@ class Admission:
             had_leader = self._hears_leader()
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
-                self.keys.fault = ""  # A member that did not know this node yet has refused it.
+                self.keys.fault = ""  # The rejection came from a member that didn't know us yet.
             with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
                 await self._awake.wait()
 
@@ -348,7 +353,7 @@ class Admission:
         )
 
     def _gone(self) -> set[NodeId]:
-        """Return the nodes without a data directory that have been dead or away for long."""
+        """Return the nodes without a data directory that died or left over `REMOVE_AFTER` ago."""
         members, limit = self._directory, self._clock.now() - REMOVE_AFTER
         views = members.adverts.group()
         return {
@@ -371,7 +376,7 @@ class Admission:
         return abs(self._clock.wall() - self.registry.key_time) > KEY_LIFETIME
 
     async def _save(self) -> None:
-        """Save the keys. If that fails, `run` tries it again: the disk may be full."""
+        """Save the keys. If that fails, perhaps because the disk is full, `run` retries."""
         self._must_save = False
         try:
             await write_small(self._runtime.disk, FILE, encode(self.keys.credentials))
@@ -397,7 +402,7 @@ class Admission:
         )
 
     async def _ask_members(self) -> None:
-        """Get the present traffic key, because this node may have missed its replacement."""
+        """Fetch the current traffic key from another member, in case we missed a rotation."""
         trusted = {member.key[:32] for member in self.keys.members.values() if not member.revoked}
         former = (
             member.address for member in self.keys.members.values() if member.node_id != self._node
@@ -414,14 +419,14 @@ class Admission:
                     POLL_INTERVAL / 2,
                 )
             except UnauthorizedError as error:
-                # `unauthenticated`: this node does not know the other one, which may be new.
+                # `unauthenticated` means that we don't know the peer, which may simply be new.
                 if error.reason != "unauthenticated":
                     self.keys.fault = str(error)
             except UnavailableError:
                 pass
             else:
                 present = self.keys.credentials.cluster
-                # An excluded member may have reported the last change, but without the new key.
+                # A revoked member may have reported the latest change without the new key.
                 if (cluster.changes, cluster.number) > (present.changes, present.number):
                     self.keys.fault = ""
                     self.keys.adopt(cluster)

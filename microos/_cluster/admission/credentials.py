@@ -1,8 +1,8 @@
-"""Obtains a node's keys: from its data directory, from a member, or for a new cluster.
+"""Loads a node's keys from its data directory, requests them from a member, or generates them.
 
-A request for admission uses TLS with certificates from an authority that anyone can derive. They
-only prove possession of the keys in them: a new machine knows the member's key from its join token,
-and a returning member knows it from its file.
+Admission requests use TLS with certificates from an authority that anyone can derive, so a
+certificate only proves possession of its key. Trust comes from key pinning: a new machine takes the
+member's public key from its join token, and a returning member takes it from its own file.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from microos.errors import RemoteProtocolError, StorageError, UnauthorizedError,
 from microos.settings import Settings
 
 FILE = "member"
-"""Small file with the keys of this node."""
+"""The name of the file that holds this node's keys."""
 
 JOIN_TIMEOUT = 5.0
-"""Longest wait of a new machine for its admission [s]."""
+"""Seconds that a new machine waits to be admitted."""
 
 REJECTIONS = {
     "token_unknown": "this cluster does not know the join token, or has forgotten it",
@@ -50,20 +50,20 @@ REJECTIONS = {
     "full": "the cluster has too many members",
     "unregistered": "this node is not a member of the cluster; use an empty data directory",
 }
-"""Why a machine is not admitted, by the reason that it receives."""
+"""The error message for each reason that admission can be denied."""
 
 
 class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
-    """The keys of a member: the content of the file `member`."""
+    """A member's keys, as stored in the `member` file."""
 
     private: bytes
-    """Of its `MemberKey`."""
+    """The private half of the member's `MemberKey`."""
     cluster: AdmissionResponse = AdmissionResponse((bytes(32),), 0, bytes(32), 0, ())
-    """The keys of the cluster. Number 0: the node was not admitted yet."""
+    """The cluster's keys. Their `number` is 0 until the node has been admitted."""
 
 
 class AdmissionRequested(msgspec.Struct, frozen=True):
-    """This machine asks a node of the cluster for its admission."""
+    """This machine is asking a member to admit it to the cluster."""
 
     _logged_as = ("info", "admitting")
 
@@ -82,18 +82,18 @@ async def obtain_credentials(
     *,
     is_member: bool = False,
 ) -> MemberCredentials | None:
-    """Return the keys of this node: from its file, for its join token, or for a new cluster.
+    """Load this node's keys, exchange its join token for them, or generate them for a new cluster.
 
     Args:
         is_member: Whether the data directory already belongs to a cluster.
 
     Returns:
-        None if the cluster has no join tokens.
+        The credentials, or None if the cluster doesn't use join tokens.
 
     Raises:
-        StorageError: The data directory belongs to a cluster with the other admission mode.
-        UnauthorizedError: The join token was refused.
-        UnavailableError: The node that has created the token does not answer.
+        StorageError: If the data directory belongs to a cluster with the other admission mode.
+        UnauthorizedError: If the join token is rejected.
+        UnavailableError: If the node that issued the token doesn't respond.
     """
     data = await read_small(runtime.disk, FILE)
     saved = MemberCredentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
@@ -107,7 +107,7 @@ async def obtain_credentials(
         raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")
     from microos._net.certificates import MemberKey
 
-    # Before the request: without an answer, it is repeated with the same key.
+    # Save the key first, so that a retry after a lost response presents the same one.
     await write_small(runtime.disk, FILE, encode(saved))
     me = RegisteredMember(node_id, name, MemberKey(saved.private).public, address)
     if settings.join_token is None:
@@ -147,15 +147,15 @@ async def request_admission(
     trusted: Collection[bytes],
     timeout: float,
 ) -> AdmissionResponse:
-    """Return the keys of the cluster from the node at an address.
+    """Request the cluster's keys from the node at `address`.
 
     Args:
-        trusted: The public keys of which the node must have one.
-        timeout: [s]
+        trusted: The public keys to accept from that node.
+        timeout: The timeout for the whole exchange, in seconds.
 
     Raises:
-        UnauthorizedError: The node refuses, or has another key.
-        UnavailableError: It does not answer.
+        UnauthorizedError: If the node denies the request or presents an untrusted key.
+        UnavailableError: If it doesn't respond.
     """
     connection = None
     answer: LinkMessage | None = None
@@ -192,7 +192,7 @@ async def request_admission(
 def admission_tls(
     runtime: Runtime, label: str, node_id: NodeId, private: bytes
 ) -> TlsSessionFactory:
-    """Return TLS whose certificates prove only the key of their sender."""
+    """Return a TLS context whose certificates prove nothing but possession of a key."""
     from microos._net.tls import TlsContext  # Loads OpenSSL.
 
     known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()

@@ -21,23 +21,22 @@ from microos._security.access import AccessDenied as Denial
 from microos._security.keyring import DecryptionError, Keyring, key_id
 
 SWITCH_AFTER = 0.5
-"""A node that learns a new traffic key begins to use it after this time [s]. Until then, the others
-learn it as well."""
+"""Seconds before a node starts encrypting with a new traffic key, so that others can catch up."""
 
 OLD_KEY_RETENTION = 1.5
-"""It accepts the previous key for this time [s]."""
+"""Seconds for which the previous traffic key is still accepted."""
 
 
 def encrypt_secrets(secrets: Iterable[bytes], traffic: bytes, label: str, nonce: bytes) -> bytes:
-    """Return the secrets of stored values, sealed with the traffic key."""
+    """Encrypt the stored-value secrets with the traffic key."""
     return Keyring((traffic,), label).encrypt_value(b"".join(secrets), nonce)
 
 
 def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
-    """Return the secrets of stored values.
+    """Decrypt the result of `encrypt_secrets`.
 
     Raises:
-        DecryptionError: A faulty member has sealed something else.
+        DecryptionError: If a faulty member encrypted something other than a list of keys.
     """
     data = Keyring((traffic,), label).decrypt_value(sealed)
     secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
@@ -48,7 +47,7 @@ def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, 
 
 
 class ClusterKeys:
-    """The keys as one node currently knows them."""
+    """This node's current view of the cluster's keys and registered members."""
 
     def __init__(
         self, local: LocalNode, credentials: MemberCredentials, access_control: AccessControl
@@ -74,10 +73,10 @@ class ClusterKeys:
         """Why the cluster no longer admits this node."""
 
     def objection(self, hello: Hello, key: bytes) -> str:
-        """Return the reason to refuse a node, or an empty text.
+        """Return the reason to reject a peer, or an empty string.
 
         Args:
-            key: The public key in its certificate.
+            key: The public key in the peer's certificate.
         """
         member = self.members.get(hello.node_id)
         if member is None:
@@ -91,18 +90,18 @@ class ClusterKeys:
         return ""
 
     def may_announce(self, node_id: NodeId, service: str) -> bool:
-        """Return whether the join token of a member allows it to announce a service."""
+        """Return whether a member's join token allows it to announce `service`."""
         member = self.members.get(node_id)
         if member is None:
             return False
         return not member.services or service in member.services
 
     def sign(self, announcement: bytes) -> bytes:
-        """Return the proof that this node has made an announcement (`gossip/state.py`)."""
+        """Sign one of this node's gossip announcements (see `gossip/state.py`)."""
         return self.own_key.sign(announcement)
 
     def is_valid(self, node_id: NodeId, announcement: bytes, proof: bytes) -> bool:
-        """Return whether a member has made an announcement. Others are counted."""
+        """Verify the signature on a member's announcement, and count any failure."""
         from microos._net.certificates import is_signed
 
         member = self.members.get(node_id)
@@ -118,7 +117,7 @@ class ClusterKeys:
         return True
 
     def apply_registry(self) -> None:
-        """Adopt the keys and the members that the replicated registry now has."""
+        """Adopt the current keys and members from the replicated registry."""
         registry, present = self.registry, self.credentials.cluster
         if registry.key_number > present.number and self._node in registry.copies:
             try:
@@ -136,12 +135,12 @@ class ClusterKeys:
         self._learn_members()
 
     def adopt(self, cluster: AdmissionResponse) -> None:
-        """Adopt the keys and the members that another member has sent."""
+        """Adopt the keys and members that another member has sent."""
         self._replace_key(cluster)
         self._learn_members()
 
     def _learn_members(self) -> None:
-        """Update `members` from the log, or from what another member has told if that is newer."""
+        """Update `members` from the registry or the last admission response, whichever is newer."""
         told, changes = self.credentials.cluster, self.registry.changes
         if changes and changes >= told.changes:
             members = tuple(self.registry.members.values())
@@ -150,12 +149,12 @@ class ClusterKeys:
         self.members = {member.node_id: member for member in told.members}
 
     def _replace_key(self, cluster: AdmissionResponse) -> None:
-        """Use another traffic key soon, and forget the previous one a little later."""
+        """Phase in a new traffic key, and retire the previous one shortly afterward."""
         old, new = self.credentials.cluster.traffic, cluster.traffic
         if cluster.secrets != self.credentials.cluster.secrets:
             self.secrets.replace(cluster.secrets)
         self.credentials = msgspec.structs.replace(self.credentials, cluster=cluster)
-        if key_id(old) == key_id(new):  # They cannot be told apart, or are the same.
+        if key_id(old) == key_id(new):  # The keys are identical, or their IDs collide.
             self.traffic.replace((new,))
             return
         self.traffic.replace((old, new))

@@ -1,13 +1,14 @@
-"""State machine 7: the members of a cluster with join tokens, and its present traffic key.
+"""State machine 7: the members and the current traffic key of a cluster that uses join tokens.
 
-    Found ─▶ first member      Offer ─▶ token ──Join──▶ member ──Rotate──▶ excluded
+    RegisterFirstMember ────────────────────────▶ member ──RotateTrafficKey──▶ revoked
+    CreateJoinToken ─▶ token ──RegisterMember──▶
 
-The traffic key seals datagrams, and its derived authority signs the certificates of all members
-(`_net/certificates.py`). It is in the log only as a copy for each member, which no other node can
-open. So a member that is excluded cannot read the key that replaces it. The secrets that seal
-stored values are sealed with the traffic key.
+The traffic key encrypts datagrams, and the authority derived from it signs all members'
+certificates (`_net/certificates.py`). It appears in the log only as one copy per member, encrypted
+to that member's public key, so a revoked member can't read the key that replaces it. The secrets
+that protect stored values are in turn encrypted with the traffic key.
 
-All ends are log time, so all nodes agree on them.
+Expiry is measured in log time, so all nodes agree on it.
 """
 
 from __future__ import annotations
@@ -41,28 +42,28 @@ _Copies = Annotated[dict[NodeId, bytes], msgspec.Meta(max_length=limits.REGISTER
 
 
 class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A join token."""
+    """What the cluster stores about a join token."""
 
     digest: _Digest
-    """SHA-256 of its secret."""
+    """The SHA-256 hash of the token's secret."""
     services: _Services
-    """The services that its members may announce. Empty: all."""
+    """The services that members admitted with this token may announce. Empty means any."""
     ends: int
-    """[µs]"""
+    """The expiry, in microseconds of log time."""
     uses: int
-    """How many machines can still join with it."""
+    """How many more machines can join with this token."""
 
     def is_valid(self, now: int) -> bool:
         return self.uses > 0 and now < self.ends
 
 
 class RegisterFirstMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Register the first member."""
+    """Register the node that bootstrapped the cluster."""
 
     about: AuditContext
     member: RegisteredMember
     sealed: bytes
-    """The traffic key, sealed for this member."""
+    """The traffic key, encrypted for this member."""
 
 
 class CreateJoinToken(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -72,14 +73,14 @@ class CreateJoinToken(msgspec.Struct, frozen=True, array_like=True, tag=2):
     digest: _Digest
     services: _Services
     ttl: _Count
-    """[µs]"""
+    """Microseconds until the token expires."""
     uses: _Count
 
 
 class RegisterMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Register a member that knows the secret of a join token.
+    """Register a member that presented a join token's secret.
 
-    Without a secret, it is a member that has got a new id, because its log was damaged.
+    An empty secret re-registers an existing member that took a new ID after its log was corrupted.
     """
 
     about: AuditContext
@@ -88,15 +89,15 @@ class RegisterMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class RotateTrafficKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Replace the traffic key, and exclude a member. That ends all join tokens."""
+    """Rotate the traffic key and optionally revoke a member, which also voids all join tokens."""
 
     about: AuditContext
     number: int
-    """Of the new key. It must be the next one."""
+    """The sequence number of the new key, which must be the next one."""
     copies: _Copies
-    """The new key, sealed for each remaining member."""
+    """The new key, encrypted for each remaining member."""
     secrets: _Secrets
-    """The secrets of stored values, sealed with the new key."""
+    """The stored-value secrets, encrypted with the new key."""
     revoked: str = ""
 
 
@@ -116,7 +117,7 @@ class RegistryCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1
 
 
 class RegistryChanged(msgspec.Struct, frozen=True):
-    """Members or the traffic key have changed."""
+    """The members or the traffic key have changed."""
 
 
 class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
@@ -131,33 +132,35 @@ class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _RegistryState]):
-    """The members, the tokens and the sealed copies of the traffic key."""
+    """The registered members, join tokens and encrypted copies of the traffic key."""
 
     number = NUMBER
     name = "members"
 
     def __init__(self) -> None:
         self.members: dict[NodeId, RegisteredMember] = {}
-        """Those that were excluded remain, so that they are refused by name."""
+        """Revoked members are kept, so that they can be told why they are rejected."""
         self.tokens: dict[bytes, JoinTokenRecord] = {}
-        """By digest. Used and expired ones remain for a while, for the same reason."""
+        """Keyed by digest. Spent and expired tokens are kept for a while, for the same reason."""
         self.key_number = 0
-        """Counts the traffic keys from 1; 0 until the first member is registered."""
+        """The sequence number of the traffic key, or 0 until the first member is registered."""
         self.key_time = 0
-        """When the present key was made, on the clock of a node [s since 1970]."""
+        """When the current key was created, in Unix time according to the submitting node."""
         self.copies: dict[NodeId, bytes] = {}
         self.secrets = b""
-        """The secrets of stored values, sealed with the traffic key. Empty: they never changed."""
+        """The stored-value secrets, encrypted with the traffic key. Empty until the first
+        rotation.
+        """
         self.changes = 0
-        """Counts the applied commands."""
+        """The number of commands applied."""
         self.time = 0
-        """Log time of the last command that this node has applied [µs]."""
+        """The log time of the last applied command, in microseconds."""
         self._revision = 0
         self.audit = AuditTrail(limits.MEMBER_CHANGES)
-        """The last created tokens, admitted and excluded machines, and replaced keys."""
+        """Recent token creations, admissions, revocations and key rotations."""
 
     def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
-        """Return the members that are not excluded, except `without` and its former ids."""
+        """Return the members in good standing, omitting `without` and that machine's former IDs."""
         omitted = self.members.get(NodeId(without))
         key = omitted.key if omitted is not None else b""
         return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
@@ -222,7 +225,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if known is not None and known.revoked:
             raise _denial("revoked", f"node {member.node_id} was revoked")
         if known is not None and (known.key, known.token) == (member.key, digest):
-            return  # The node has repeated its request.
+            return  # This is a retry of a request that already succeeded.
         if token is None:
             raise _denial("token_unknown", "this cluster does not know the join token")
         if token.ends <= now:
@@ -292,7 +295,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         assert len(self.members) <= limits.REGISTERED_MAX
         assert len(self.tokens) <= limits.JOIN_TOKENS_MAX
         assert bool(self.key_number) == bool(self.members)
-        # Members that have joined since then got the key with their admission.
+        # Members that joined after the last rotation have no copy; they got the key on admission.
         assert self.copies.keys() <= self.members.keys()
         assert all(token.uses >= 0 for token in self.tokens.values())
 
@@ -302,5 +305,5 @@ def _denial(reason: str, message: str) -> UnauthorizedError:
 
 
 def _unix_time(about: AuditContext) -> int:
-    """Return the time of a command [s since 1970], at least 1."""
+    """Return a command's Unix time in whole seconds, and at least 1."""
     return max(1, about.time // 1000)

@@ -1,4 +1,4 @@
-"""Asks all nodes of the cluster the same question."""
+"""Scatter-gather: sends the same request to every node and collects the responses."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ async def call_all(
     *,
     nodes: Collection[str] | None = None,
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Call an endpoint of every node.
+    """Call an endpoint on every node concurrently.
 
     Args:
-        of: Type of the answers.
-        timeout: Longest wait for an answer [s].
-        nodes: Ids of the nodes to ask. Default: all.
+        of: The response type.
+        timeout: Seconds to wait for the responses.
+        nodes: The IDs of the nodes to call, or None to call them all.
 
     Returns:
-        The answers by name of the node, and the names of the nodes without one.
+        The responses keyed by node name, and the names of the nodes that failed to respond.
     """
     decode: Decoder[Any] = Decoder(of)
     deadline = kernel.runtime.clock.now() + timeout
@@ -41,7 +41,7 @@ async def call_all(
             reply = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)
             answers[member.name] = decode(reply.body)
         except MicroosError:
-            pass  # It is named in the result.
+            pass  # The node is reported as missing in the result.
 
     members = [
         member

@@ -22,10 +22,10 @@ from microos.rpc.messages import INTERNAL, ResponseFrame
 
 @dataclass(eq=False, repr=False)
 class CallStreams:
-    """Transfers the items of streaming calls, each batch in a call of its own.
+    """Transfers the items of streaming calls, using a separate call for each batch.
 
     Args:
-        post: `Calls.post`.
+        post: `CallDriver.post`.
         pump: Carries out the pending effects of a peer's connection.
     """
 
@@ -39,10 +39,10 @@ class CallStreams:
         streams: CallerStreams,
         post: Callable[..., Callable[[], None]],
     ) -> ResponseFrame:
-        """Make one attempt while its items travel.
+        """Make one attempt at a call, transferring its items while it is in flight.
 
         Args:
-            post: `Calls.post` with its arguments, except `done` and `begun`.
+            post: `CallDriver.post`, with every argument bound except `done` and `on_start`.
         """
         waiter = OutcomeWaiter()
         disconnect: Callable[[], None] = do_nothing
@@ -77,7 +77,7 @@ class CallStreams:
                 waiter.settle(error)
 
         def done(outcome: Outcome) -> None:
-            # In this turn, before the stream notices that the callee no longer knows the call.
+            # Disconnect now, before a pull can fail because the callee has forgotten the call.
             disconnect()
             if not waiter.is_settled:
                 waiter.settle(outcome)
@@ -108,7 +108,7 @@ class CallStreams:
         return HandlerStreams(results, connect)
 
     def send_items(self, body: bytes, node_id: NodeId, later: DeferredResponder) -> bytes | None:
-        """Answer a request for the next items of a stream that this node sends."""
+        """Serve a pull request for a stream that this node produces."""
         wanted = items.decode_pull_request(body)
         sender = later.peer.streams.get((wanted.from_caller, wanted.call))
         if sender is None:
@@ -125,7 +125,7 @@ class CallStreams:
         timeout: float,
         done: Callable[[Outcome], None],
     ) -> Callable[[], None]:
-        """Ask the other end of a call for the next items of a stream."""
+        """Request the next items of a stream from the other end of its call."""
         body = encode(PullRequest(call, from_caller, position))
         deadline = self._clock.now() + timeout
         return self._post(peer.node_id, endpoint, body, deadline, done, peer=peer)

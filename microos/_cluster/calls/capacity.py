@@ -1,4 +1,4 @@
-"""A limit on concurrent work whose callers wait their turn, each until its own deadline."""
+"""A concurrency limit with a FIFO queue, in which each caller waits until its own deadline."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from microos.errors import OverloadedError
 
 
 class WeightedSemaphore:
-    """A weighted semaphore that serves its callers in order of arrival.
+    """A fair semaphore whose callers can acquire several units at a time.
 
     Args:
-        name: Identifies it in the node's statistics and in errors.
-        total: Units that can be in use at once.
+        name: Identifies the semaphore in the node's statistics and in error messages.
+        total: The number of units that can be held concurrently.
     """
 
     def __init__(self, name: str, clock: Clock, total: int) -> None:
@@ -28,12 +28,12 @@ class WeightedSemaphore:
         self._timeouts = 0
 
     async def acquire(self, deadline: float, units: int = 1) -> None:
-        """Take units, waiting for them if necessary. This is a checkpoint only if it waits.
+        """Acquire `units`, waiting if necessary. This is a checkpoint only if it waits.
 
-        A request for more than the total is granted once nothing else is in use.
+        A request for more than the total is granted once no other units are held.
 
         Raises:
-            OverloadedError: The deadline passed first.
+            OverloadedError: If the deadline passes first.
         """
         if not self._waiting and self._fits(units):
             self.used += units
@@ -56,7 +56,7 @@ class WeightedSemaphore:
             raise
 
     def release(self, units: int = 1) -> None:
-        """Return units, and pass them on to the callers that have waited longest."""
+        """Release `units`, and grant them to the callers that have waited longest."""
         self.used -= units
         waiting = self._waiting
         while waiting and self._fits(next(iter(waiting.values()))):
@@ -68,6 +68,6 @@ class WeightedSemaphore:
         return self.used + units <= self._total or not self.used
 
     def statistics(self) -> QueueStatistics:
-        """Return its state. Callers that gave up at their deadline count as drops."""
+        """Return the queue's statistics, in which callers that timed out count as drops."""
         size = self.used + len(self._waiting)
         return QueueStatistics(self._name, size, self._total, "wait", self._timeouts)

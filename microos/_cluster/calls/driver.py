@@ -1,18 +1,18 @@
-"""Send calls to other nodes over the links, and serve the calls of other nodes.
+"""Sends calls to other nodes over the links, and serves the calls that they send.
 
-    attempt ─▶ post ─▶ Connection (rpc/core) ─▶ links ─▶ ... ─▶ Connection ─▶ handler
-       ▲                    │ Answer, Failed                         │ inline: at once
-       └────── done ◀───────┘                                        └ else: a worker task
+    attempt ─▶ post ─▶ RpcConnection ─▶ links ─▶ ... ─▶ RpcConnection ─▶ handler
+       ▲                    │ response or failure                         │ inline: immediately
+       └────── done ◀───────┘                                             └ otherwise: worker task
 
-There is one connection per process at the other end, whichever links carry it. A call to
-this node itself passes through a pair of connections, too. So it has the same deadlines and
-refusals, and its body is copied, but no frame is sent to the network.
+There is one connection per remote process, regardless of which links carry it. Local calls also
+pass through a pair of connections, so they get the same deadlines and rejections and their bodies
+are copied, but no frames reach the network.
 
-For speed, a call has no task, cancel scope or channel at the caller, and one alarm serves all
-deadlines. The task that reads a link answers the requests of microos itself, which never wait.
-The handlers of users run in worker tasks (`handlers.py`).
+For speed, a call needs no task, cancel scope or channel on the caller's side, and a single alarm
+covers all deadlines. Internal requests that never block are served inline by the task that reads
+the link. Application handlers run in worker tasks (`handlers.py`).
 
-The simulator's fast layer runs this class on its event heap (`tests/sim/calls.py`).
+The simulator's `cores` layer runs this class on its event heap (`tests/sim/calls.py`).
 """
 
 from __future__ import annotations
@@ -55,25 +55,25 @@ from microos.rpc.messages import (
 )
 
 Send = Callable[[NodeId, Sequence[bytes]], int]
-"""Hands frames to the links; returns how many of them were accepted."""
+"""Passes frames to the links, and returns how many were accepted."""
 
 
 BATCH_THRESHOLD = 4
-"""With fewer calls in flight than this, none waits for the end of the loop's turn."""
+"""Calls are batched until the end of the loop iteration only when more than this are in flight."""
 
 BATCH_SIZE_MAX = 16
-"""This many gathered calls are sent at once, so that the other end is not idle."""
+"""A batch is flushed early at this size, so that the peer doesn't sit idle."""
 
 
 class CallDriver:
-    """All calls of one node, both ways.
+    """Manages all of a node's incoming and outgoing calls.
 
     Args:
-        send: Hands frames to the links.
+        send: Passes frames to the links.
         is_backlogged: Returns whether earlier frames for a node are still unwritten. If so, it
             calls its second argument once they have been written.
-        on_error: Receives exceptions of the node's own code; each has cost one message.
-        name_of: Returns the readable name of a node.
+        on_error: Called with internal errors, each of which caused one message to be dropped.
+        name_of: Returns a node's display name.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class CallDriver:
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)
         self.handlers = HandlerRunner(clock, self._streams, self._pump_soon, on_error, nobody)
         self._gathered: dict[CallPeer, None] = {}
-        """Peers to pump at the end of this turn of the loop."""
+        """The peers to pump at the end of this event loop iteration."""
         self._has_gathered = trio.Event()
         self._next = inf
         self._alarm = Alarm(clock, lambda: self._next, self._wake)
@@ -108,7 +108,9 @@ class CallDriver:
         self.serve_inline(items.INTERNAL_ENDPOINT, self._streams.send_items)
 
     def open(self, me: NodeId, service: str = "") -> None:
-        """Set the id and the first service of this node: calls to it need no link."""
+        """Set this node's ID and first service, and set up the loopback connection for local
+        calls.
+        """
         here, there = (CallPeer(me, self._ids, self._arriving) for _ in range(2))
         for end in (here, there):
             end.connection = RpcConnection(self._ids, self._arriving, same_clock=True)
@@ -120,9 +122,11 @@ class CallDriver:
     # Serving.
 
     def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
-        """Let `handler` answer calls of `endpoint`. A call that waits delays no other.
+        """Register the handler for `endpoint`. It may block without delaying other calls.
 
-        A MicroosError that it raises reaches the caller unchanged, any other as RemoteError.
+        A `MicroosError` from the handler reaches the caller unchanged, and any other exception
+        becomes a
+        `RemoteError`.
 
         Args:
             while_draining: Keep serving the endpoint until the links close. `drain` neither waits
@@ -134,7 +138,7 @@ class CallDriver:
             self.handlers.undrained[endpoint] = None
 
     def serve_inline(self, endpoint: str, handler: InlineHandler) -> None:
-        """Let `handler` answer requests of microos itself at once: it must be fast and not wait."""
+        """Register an inline handler for an internal endpoint. It must be fast and never block."""
         assert endpoint not in self._inline
         self._inline[endpoint] = handler
 
@@ -158,18 +162,17 @@ class CallDriver:
         begun: Callable[[CallPeer, int], None] | None = None,
         fail_if_peer_dead: FailIfPeerDead = True,
     ) -> Callable[[], None]:
-        """Make one attempt without waiting for it; return the function that cancels it.
+        """Start one attempt at a call, and return a function that cancels it.
+
+        Sending takes about 3 µs, and so does handling the response.
 
         Args:
-            deadline: On this node's clock [s].
-            done: Called once with the answer or the error, unless cancelled; perhaps before
-                this returns.
-            gather: Under load, send it together with others at the end of the loop's turn.
-            peer: The other end, if the caller knows it.
-            begun: Called with the other end and the id of the call before it is sent.
-
-        Cost:
-            About 3 µs, and 3 µs for the answer.
+            deadline: The deadline on this node's clock, in seconds.
+            done: Called once with the response or the error, unless the attempt is cancelled. This
+                can happen before `post` returns.
+            gather: Under load, batch the call with others from the same event loop iteration.
+            peer: The remote end, if the caller already has it.
+            on_start: Called with the peer and the call ID before the call is sent.
         """
         if peer is None:
             peer = self._peers.get(node_id)
@@ -221,14 +224,14 @@ class CallDriver:
         streams: CallerStreams | None = None,
         fail_if_peer_dead: FailIfPeerDead = True,
     ) -> Awaitable[ResponseFrame]:
-        """Make one attempt at one node; `await` it for the answer.
+        """Make one attempt at calling a node, and return an awaitable for the response.
 
         Args:
-            streams: Items that travel while the call lasts.
+            streams: The streams to transfer while the call is in flight.
 
         Raises:
-            MicroosError: Raised by the callee, or the reason why the attempt failed. Its `load`
-                is the load that the callee reported.
+            MicroosError: If the callee raised it or the attempt failed. The error carries the load
+                that the callee reported.
         """
         if streams is not None:
             post = partial(
@@ -266,10 +269,10 @@ class CallDriver:
     # Links.
 
     def receive(self, node_id: NodeId, boot: BootId, bodies: list[bytes]) -> None:
-        """Handle frames that arrived together; send the immediate answers together, too.
+        """Process a batch of frames, and send any immediate responses as one batch too.
 
         Raises:
-            RemoteProtocolError: One of them breaks the protocol.
+            RemoteProtocolError: If a frame violates the protocol.
         """
         peer = self._peer_of(node_id, boot)
         receive, now = peer.connection.receive, self._clock.now()
@@ -280,7 +283,7 @@ class CallDriver:
             self._pump(peer)
 
     def service_of(self, node_id: NodeId) -> str:
-        """Return the first service of a process, known from its link; empty if it has none."""
+        """Return the first service that a peer declared on its link, or an empty string."""
         peer = self._peers.get(node_id)
         return "" if peer is None else peer.service
 
@@ -291,7 +294,9 @@ class CallDriver:
         peer.early.clear()
 
     def link_lost(self, node_id: NodeId, boot: BootId) -> None:
-        """Fail calls to that process as uncertain, and cancel the handlers that run for it."""
+        """Fail calls to the process with an uncertain outcome, and cancel the handlers serving
+        it.
+        """
         peer = self._peers.get(node_id)
         if peer is None or peer.boot != boot:
             return
@@ -302,9 +307,9 @@ class CallDriver:
             self.handlers.progressed.set()
 
     def died(self, node_id: NodeId) -> None:
-        """Fail the calls to a node that gossip has declared dead, as `FailIfPeerDead` says.
+        """Fail the calls to a node that gossip has declared dead, subject to `FailIfPeerDead`.
 
-        The node may only be busy, so its link stays open and the handlers that run for it continue.
+        The node may only be busy, so its link stays open and the handlers serving it keep running.
         """
         peer = self._peers.get(node_id)
         if peer is None or not peer.linked:
@@ -325,7 +330,9 @@ class CallDriver:
         self._pump(peer)
 
     def dial_failed(self, node_id: NodeId, why: str) -> None:
-        """Fail the calls that waited for a link: they were never sent."""
+        """Fail the calls that were waiting for the link, which are known never to have been
+        sent.
+        """
         peer = self._peers.get(node_id)
         if peer is None or peer.linked:
             return
@@ -342,7 +349,7 @@ class CallDriver:
         )
 
     def _peer_of(self, node_id: NodeId, boot: BootId) -> CallPeer:
-        """Return the peer for that process; fail the calls to an earlier process of the node."""
+        """Return the peer for a process, failing any calls to the node's previous process."""
         peer = self._peers.get(node_id)
         if peer is not None and peer.boot is not None and peer.boot != boot:
             # Forget it first: the callbacks of failed calls may call the node again, and nothing
@@ -356,13 +363,13 @@ class CallDriver:
         peer.boot = boot
         return peer
 
-    # Turns of connections.
+    # Pumping connections.
 
     def _pump(self, peer: CallPeer) -> None:
-        """Carry out a connection's effects until there are none.
+        """Carry out a connection's effects until none remain.
 
-        An exception costs only the message that caused it: tasks wait for the other effects, and
-        nothing else would wake them.
+        An exception drops only the message that caused it, because tasks are waiting for the other
+        effects and nothing else would wake them.
         """
         if peer.pumping:
             return
@@ -380,7 +387,7 @@ class CallDriver:
                         self._forward(peer, effects.frames)
                 except Exception as error:
                     self._on_error("calls", error)
-                    connection.end()  # It is unknown which frames were sent.
+                    connection.end()  # We can't tell which frames were sent.
                 for event in effects.events:
                     try:
                         self._tell(peer, event)
@@ -398,7 +405,7 @@ class CallDriver:
             del self._peers[peer.node_id]
 
     def _resume(self, peer: CallPeer) -> bool:
-        """Continue with what waits for the link to drain; return whether anything did."""
+        """Resume work that backpressure had paused, and return whether there was any."""
         connection = peer.connection
         if peer.other is None and self._is_backlogged(peer.node_id, partial(self._pump, peer)):
             return False
@@ -413,15 +420,15 @@ class CallDriver:
         return was_blocked or len(peer.deferred) < count
 
     def _tell(self, peer: CallPeer, event: Event) -> None:
-        """Hand one event to the task that waits for it."""
+        """Deliver a connection event to the caller or handler that it concerns."""
         match event:
             case ResponseFrame():
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
                     pending.done(event)
             case CallArrived():
-                # A call of this node itself arrives in the context of its caller. The handler must
-                # not have the rights of the account that runs a command there.
+                # A local call arrives in its caller's context, and the handler must not inherit
+                # the privileges of an account that is running an admin operation there.
                 before = None if actor.get() is None else actor.set(None)
                 try:
                     self._arrived(peer, event)
@@ -446,9 +453,9 @@ class CallDriver:
                     reader.end(_caller_disconnected(event.id))  # The handler may be shielded.
 
     def _pump_soon(self, peer: CallPeer) -> None:
-        """Pump at once, or under load once at the end of this turn of the loop."""
+        """Pump immediately or, under load, once at the end of this event loop iteration."""
         peer.gathered += 1
-        # A call that is answered here is no longer in `scopes`, but counts until the answer leaves.
+        # A finished handler has left `scopes`, but its call counts until the response is sent.
         in_flight = len(peer.waiting) + len(peer.scopes) + peer.gathered
         if in_flight <= BATCH_THRESHOLD or peer.gathered >= BATCH_SIZE_MAX:
             self._pump(peer)
@@ -480,7 +487,7 @@ class CallDriver:
             peer.connection.unsent(frame, self._unreachable(peer.node_id, why))
 
     def _wake(self) -> None:
-        """End all calls whose deadline has passed."""
+        """Expire all calls whose deadline has passed."""
         now = self._clock.now()
         self._next = inf
         for peer in self._ends():
@@ -520,7 +527,7 @@ class CallDriver:
         else:
             self.handlers.accept(peer, call, handler)
 
-    # Life.
+    # Lifecycle.
 
     async def run(self) -> None:
         """Enforce deadlines and run handlers, until cancelled."""
@@ -532,13 +539,13 @@ class CallDriver:
             finally:
                 self.handlers.workers = None
                 for peer in self._ends():
-                    peer.connection.end()  # Tasks of the user may still wait.
+                    peer.connection.end()  # Application tasks may still be waiting.
                     self._pump(peer)
 
     async def drain(self, until: float) -> None:
-        """Start no more handlers; wait for the running ones and for their responses to be sent.
+        """Stop accepting calls, and wait for running handlers to finish and send their responses.
 
-        Handlers of calls are cancelled at `until`. The others may continue until the node ends.
+        Handlers of calls are cancelled at `until`. Other handlers may run until the node exits.
         """
         self.handlers.draining = True
         with self._clock.timeout_at(until):
@@ -549,7 +556,7 @@ class CallDriver:
                 await self.handlers.progressed.wait()
         for peer in self._ends():
             for id, scope in list(peer.scopes.items()):
-                if scope is None:  # It arrived a moment before.
+                if scope is None:  # The handler hasn't started yet.
                     del peer.scopes[id]
                     peer.connection.fail(id, self.handlers.rejection("the handler"), None)
                 elif scope not in self.handlers.undrained_scopes:

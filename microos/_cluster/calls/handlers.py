@@ -21,16 +21,16 @@ from microos.rpc.effects import CallArrived
 from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, HandlerResponse, LoadReport
 
 DRAINING = 1
-"""Flag of a `LoadReport`: this node accepts no more calls of services."""
+"""The `LoadReport` flag that says this node no longer accepts service calls."""
 
 
 @dataclass(eq=False, repr=False)
 class HandlerRunner:
-    """The running handlers of one node.
+    """Starts and tracks a node's handlers.
 
     Args:
         pump_soon: Sends the responses that a peer's connection has queued.
-        nobody: Stands in for the caller of a handler that belongs to no call.
+        nobody: A placeholder peer for handlers that don't belong to a call.
     """
 
     _clock: Clock
@@ -47,7 +47,7 @@ class HandlerRunner:
         self.undrained: dict[str, None] = {}
         """The endpoints that a stopping node keeps serving."""
         self.undrained_scopes: set[trio.CancelScope] = set()
-        """The scopes of their running handlers."""
+        """The cancel scopes of those endpoints' running handlers."""
         self.draining = False
         self.progressed = trio.Event()
         """Set whenever draining may have finished."""
@@ -61,36 +61,36 @@ class HandlerRunner:
         else:
             peer.scopes[call.id] = None
             if call.flags & STREAMS:
-                # Before the handler starts, because the caller's first request follows at once.
+                # Register the stream now, because the first pull request follows immediately.
                 peer.streams[False, call.id] = ItemSender(call.endpoint)
             self.workers.start(self._handle, peer, call, handler)
 
     def start(self, endpoint: str, handler: Handler) -> None:
-        """Run a handler that belongs to no call. Its result is dropped.
+        """Run a handler outside any call, and discard its result.
 
         Raises:
-            UnavailableError: The node is leaving.
+            UnavailableError: If the node is shutting down.
         """
         if self.draining or self.workers is None:
             raise self.rejection(endpoint)
-        call = CallArrived(0, endpoint, b"", inf, 1, None)  # No call has the id 0.
+        call = CallArrived(0, endpoint, b"", inf, 1, None)  # Real calls never have ID 0.
         self.workers.start(self._handle, self._nobody, call, handler)
 
     @property
     def running(self) -> int:
-        """Number of running handlers."""
+        """The number of running handlers."""
         return sum(self._running.values())
 
     def running_by_service(self) -> dict[str, int]:
-        """Return the number of running handlers of each service that has some."""
+        """Return the number of running handlers per service, omitting idle services."""
         return dict(self._running)
 
     async def _handle(
         self, scope: trio.CancelScope, peer: CallPeer, call: CallArrived, handler: Handler
     ) -> None:
-        """Run one handler; send its result or its exception to the caller."""
+        """Run one handler, and send its result or exception to the caller."""
         begun = self._clock.now()
-        # After a stall of this process, this task can run before the alarm that expires the call.
+        # If the process stalled, this task can run before the alarm that expires the call.
         if call.id in peer.scopes and begun < call.deadline:
             if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
                 del peer.scopes[call.id]
@@ -153,7 +153,7 @@ class HandlerRunner:
         self._pump_soon(peer)
 
     def rejection(self, endpoint: str) -> UnavailableError:
-        """Count a call that a stopping node doesn't start, and return the error for it."""
+        """Count a call that was rejected during shutdown, and return the error for it."""
         self.refused += 1
         return UnavailableError(
             f"{endpoint} was not started: the node is leaving; call another instance",
@@ -161,6 +161,6 @@ class HandlerRunner:
         )
 
     def remote_error(self, endpoint: str, error: Exception) -> MicroosError:
-        """Report an unexpected exception of a handler; return the error for its caller."""
+        """Report an unexpected exception from a handler, and return the error for its caller."""
         self._on_error("calls", error)
         return RemoteError(f"{endpoint}: the handler raised {type(error).__name__}")

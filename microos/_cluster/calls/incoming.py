@@ -1,4 +1,4 @@
-"""An incoming call, as the handler of an endpoint receives it."""
+"""The handler's view of an incoming call."""
 
 from __future__ import annotations
 
@@ -16,38 +16,40 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 
 class IncomingCall(msgspec.Struct, frozen=True):
-    """A call, as its handler receives it."""
+    """The argument that a handler receives."""
 
     endpoint: str
     body: bytes
     caller: NodeId
     deadline: float
-    """On this node's clock [s]."""
+    """The deadline on this node's clock, in seconds."""
     attempt: int
     metadata: Mapping[str, str]
     flags: int = 0
-    """`rpc/messages.py` lists them."""
+    """The call flags defined in `rpc/messages.py`."""
     span: bytes = b""
-    """Of the caller (`rpc/messages.py`)."""
+    """The caller's span context (see `rpc/messages.py`)."""
     streams: HandlerStreams | None = None
-    """None for a call without streams."""
+    """None unless this is a streaming call."""
     source: str = ""
-    """The first service of the calling process, known from its link; empty if it has none, or if
-    the call is made for a command."""
+    """The first service of the calling process, as declared on its link. Empty if it has none, or
+    if
+    the call is part of an admin operation.
+    """
     token: str = ""
-    """Of the account for which the call is made; not verified yet."""
+    """The token of the account that the call is made for, not yet verified."""
     is_own: bool = False
-    """Whether this node itself runs the handler, for a message or an event."""
+    """Whether this node started the handler itself, to deliver a message or an event."""
     on_start: Callable[[], object] | None = None
     """Called in the application's thread when it starts working on the call."""
 
 
 class HandlerStreams(msgspec.Struct, frozen=True):
-    """The streams of a call at its handler."""
+    """The handler's ends of a call's streams."""
 
     results: ItemSender
     connect: Callable[[ItemReceiver[Any]], None]
-    """Lets a receiver read what the caller sends."""
+    """Connects a receiver to the stream that the caller sends."""
 
 
 Handler = Callable[[IncomingCall], Awaitable[bytes | HandlerResponse]]

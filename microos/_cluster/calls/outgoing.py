@@ -1,4 +1,4 @@
-"""What a caller passes to `Calls.post` and `Calls.attempt`, and how it waits for the outcome."""
+"""The caller's side of a call: arguments for `CallDriver.post`, and waiting for the outcome."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from microos.rpc.messages import RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame
 Outcome = ResponseFrame | MicroosError
 
 FailIfPeerDead = bool | Callable[[], bool]
-"""Whether a call fails when gossip declares its callee dead, or a function that decides it then.
+"""Whether a call fails when gossip declares its callee dead, or a function that decides this later.
 
-Application calls usually stay in flight: a process that holds the GIL or is stopped looks dead, but
-it will still respond. The cluster's own requests fail, because they can be repeated elsewhere.
+Application calls usually stay in flight, because a process that holds the GIL or is suspended looks
+dead but will still respond. Internal requests fail, because they can be retried elsewhere.
 """
 
 
 class CallerStreams(msgspec.Struct, frozen=True):
-    """The streams of a call at its caller."""
+    """The caller's ends of a call's streams."""
 
     arguments: ItemSender | None
     results: ItemReceiver[Any] | None
@@ -36,14 +36,15 @@ class CallerStreams(msgspec.Struct, frozen=True):
 
     @property
     def have_begun(self) -> bool:
-        """Whether an item was sent in either direction. The call cannot be repeated then."""
+        """Whether an item has been sent in either direction, which rules out a retry."""
         return any(end is not None and end.has_begun for end in (self.arguments, self.results))
 
 
 class OutcomeWaiter:
     """Lets one task wait for one outcome. Pass `settle` to `post` as `done`.
 
-    Hot path: the task is parked and rescheduled, without an event or a channel.
+    This is on the hot path, so it parks and reschedules the task directly instead of using an
+    event.
     """
 
     __slots__ = ("_outcome", "_task")
@@ -54,17 +55,17 @@ class OutcomeWaiter:
 
     @property
     def is_settled(self) -> bool:
-        """Whether there is an outcome; the task may not have resumed yet."""
+        """Whether the outcome has arrived, even if the task hasn't resumed yet."""
         return self._outcome is not None
 
     def settle(self, outcome: Outcome) -> None:
-        """Resume the task with this outcome. Call it once."""
+        """Wake the task with `outcome`. This must be called at most once."""
         self._outcome = outcome
         if self._task is not None:
             trio.lowlevel.reschedule(self._task)
 
     async def wait(self, cancel: Callable[[], object]) -> ResponseFrame:
-        """Return the answer, or raise the error. `cancel` is called if the task is cancelled."""
+        """Return the response or raise the error. If the task is cancelled, call `cancel`."""
         if self._outcome is not None:
             await trio.lowlevel.checkpoint()
         else:

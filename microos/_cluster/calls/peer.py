@@ -18,45 +18,45 @@ from microos.rpc.effects import CallArrived
 
 
 class PendingCall(msgspec.Struct):
-    """An outgoing call that waits for its outcome."""
+    """An outgoing call that is awaiting its outcome."""
 
     done: Callable[[Outcome], None]
     fail_if_peer_dead: FailIfPeerDead
 
 
 class CallPeer:
-    """One node, its connection, and the calls and handlers in flight."""
+    """The RPC connection to one process, with its in-flight calls and handlers."""
 
     def __init__(self, node_id: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
         self.node_id = node_id
         self.boot: BootId | None = None
-        """Its process; None until a link or a frame identifies it."""
+        """The peer's boot ID, or None until a link or a frame reveals it."""
         self.service = ""
-        """Its first service."""
+        """The peer's first service."""
         self.connection = RpcConnection(ids, arriving)
         self.linked = False
         self.early: list[bytes] = []
-        """Frames handed over before there was a link: if the dial fails, they were never sent."""
+        """Frames queued before the link was up. If the dial fails, we know they were never sent."""
         self.waiting: dict[int, PendingCall] = {}
         self.scopes: dict[int, trio.CancelScope | None] = {}
-        """By call: cancels its handler. None: the handler has not started."""
+        """Each handler's cancel scope by call ID, or None if the handler hasn't started."""
         self.streams: dict[tuple[bool, int], ItemSender] = {}
-        """The sending ends of streams, by (whether this node is the caller, id of the call)."""
+        """The sending ends of streams, keyed by (whether this node is the caller, call ID)."""
         self.readers: dict[int, ItemReceiver[Any]] = {}
-        """The streams that handlers of this node read, by the id of the call."""
+        """The streams that local handlers are reading, keyed by call ID."""
         self.on_sent: dict[int, Callable[[], None]] = {}
-        """By queued streaming call: starts reading its results."""
+        """For each queued streaming call, the callback that starts pulling its results."""
         self.deferred: dict[int, CallArrived] = {}
         """Incoming calls that start once the caller has read enough earlier responses."""
         self.other: CallPeer | None = None
-        """The other end, if it is in this process."""
+        """The opposite end of a loopback connection."""
         self.pumping = False
         self.gathered = 0
-        """Number of calls and answers that wait for the next pump."""
+        """The number of calls and responses waiting for the next pump."""
 
 
 class DeferredResponder:
-    """Answers a request that an inline handler could not answer at once."""
+    """Sends the response to a request that an inline handler couldn't complete immediately."""
 
     __slots__ = ("_id", "_pump", "peer")
 
@@ -71,4 +71,4 @@ class DeferredResponder:
 
 
 InlineHandler = Callable[[bytes, NodeId, DeferredResponder], bytes | None]
-"""Takes (body, caller, how to answer later); returns the answer, or None if it comes later."""
+"""Takes the body, the caller and a responder. Returns the response, or None to send it later."""

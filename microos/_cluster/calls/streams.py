@@ -1,19 +1,20 @@
-"""The items of a stream. They travel in calls of their own: the consumer asks for the next ones.
+"""Pull-based streams, in which the consumer fetches each batch of items with a separate call.
 
     producer                                           consumer
-    send ─▶ ItemSender ◀─────── ItemsWanted(position) ─── ItemReceiver ─▶ async for
-                       ──────── Items(...) ─────────────▶
+    send ─▶ ItemSender ◀─────── PullRequest(position) ─── ItemReceiver ─▶ async for
+                       ──────── ItemBatch(...) ─────────▶
 
-A stream belongs to a call, its *main call*, and one call may have a stream in each direction.
-The main call lasts as long as its streams. So its deadline, its cancellation and the loss of its
-link also end them, and nothing here repeats that.
+A stream belongs to a call, its *main call*, which can have one stream in each direction. The main
+call lasts as long as its streams do, so they inherit its deadline, its cancellation and the fate of
+its link, and none of that is reimplemented here.
 
-Asking is the flow control. A consumer asks for more when it begins to read what it has, so a slow
-consumer stops its producer. At most two batches wait at the consumer, and one window at the
-producer.
+Pulling provides backpressure. The consumer requests the next batch when it starts reading the
+current one, so a slow consumer stalls its producer. At most two batches are buffered at the
+consumer, and one window at the producer.
 
-`position` acknowledges all earlier items. If an answer was lost, the consumer asks again, and the
-producer repeats the batch. So no item is lost, repeated or reordered while the main call lives.
+`position` acknowledges all earlier items. If a response is lost, the consumer repeats its request
+and the producer resends the batch, so items are never lost, duplicated or reordered during the main
+call.
 """
 
 from __future__ import annotations
@@ -48,65 +49,66 @@ from microos.rpc.messages import ITEMS, Count, FailureFrame, Id, ResponseFrame
 T = TypeVar("T")
 
 ENDPOINT = ITEMS
-"""Answers `PullRequest` with `ItemBatch`, on every node."""
+"""The endpoint on every node that responds to a `PullRequest` with an `ItemBatch`."""
 
 INTERNAL_ENDPOINT = f"{ITEMS}.internal"
-"""The same for the cluster's own streams, so that their items have a lane of their own."""
+"""The equivalent for internal streams, which gives them a separate concurrency lane."""
 
 PULL_TIMEOUT = Backoff(10.0, 320.0)
-"""Longest wait for items before a consumer repeats its request, which may have been lost. It
-doubles each time, because a long item may need longer on a slow link [s]."""
+"""Seconds before a consumer assumes that its pull request was lost and repeats it. The timeout
+doubles each time, because a large item may need longer on a slow link.
+"""
 
 RETRY = 0.05
-"""Pause before a consumer asks again because its request has failed [s]."""
+"""Seconds before a consumer retries a failed pull request."""
 
 
 class PullRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask for the items of a stream from `position` on. All earlier ones have arrived."""
+    """Requests a stream's items starting at `position`, and acknowledges all earlier ones."""
 
     call: Id
-    """Of the main call."""
+    """The ID of the main call."""
     from_caller: bool
-    """Which side of the main call sends the stream."""
+    """Whether the stream flows from the main call's caller to its handler."""
     position: Count
 
 
 class ItemBatch(msgspec.Struct, frozen=True, array_like=True):
-    """The next items of a stream. Its end counts as one more item."""
+    """The next items of a stream. The end of the stream occupies one position, like an item."""
 
     items: Annotated[list[msgspec.Raw], msgspec.Meta(max_length=limits.STREAM_BATCH_ITEMS)]
     is_last: bool = False
     failure: FailureFrame | None = None
-    """Why the stream has ended, if its producer has failed."""
+    """The error that ended the stream, if the producer failed."""
 
 
 decode_pull_request: Decoder[PullRequest] = Decoder(PullRequest)
 _decode_items: Decoder[ItemBatch] = Decoder(ItemBatch)
 _array_header = Struct(">BI")
 ARRAY32 = 0xDD
-"""The type of an array with a length of 32 bits, in MessagePack."""
+"""The MessagePack type byte for an array with a 32-bit length."""
 
 
 class ItemSender:
     """The sending end of a stream.
 
     Args:
-        endpoint: Of the main call, for messages.
+        endpoint: The main call's endpoint, for error messages.
     """
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
         self._position = 0
-        """Number of acknowledged items."""
+        """The number of acknowledged items."""
         self._sent: list[bytes] = []
-        """Items that are not acknowledged yet."""
+        """Items that have been sent but not yet acknowledged."""
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._answer: Callable[[bytes], None] | None = None
-        """Answers the consumer's request; None while there is none."""
+        """Responds to the consumer's outstanding pull request, if there is one."""
         self._has_ended = False
         self._end_is_sent = False
-        """The end was sent, and is not acknowledged yet."""
+        """Whether the end of the stream has been sent but not yet acknowledged."""
         self._failure: FailureFrame | None = None
         self._has_room = trio.lowlevel.ParkingLot()
         self._all_arrived = trio.Event()
@@ -117,7 +119,7 @@ class ItemSender:
         return bool(self._position or self._sent)
 
     def check_size(self, item: bytes) -> None:
-        """Raise `LimitError` if an item is too long. This method is thread-safe."""
+        """Raise `LimitError` if an item is too large. This method is thread-safe."""
         if len(item) > limits.STREAM_ITEM_MAX:
             raise LimitError(
                 f"{self._endpoint}: an item of the stream has {len(item)} bytes, and the limit is "
@@ -125,10 +127,10 @@ class ItemSender:
             )
 
     async def send(self, item: bytes) -> None:
-        """Send one item; wait while the window is full.
+        """Send one item, blocking while the window is full.
 
         Raises:
-            LimitError: The item is too long.
+            LimitError: If the item is too large.
         """
         self.check_size(item)
         while (
@@ -141,14 +143,16 @@ class ItemSender:
         self._answer_now()
 
     def end(self, error: MicroosError | None = None) -> None:
-        """End the stream after the items sent so far. Its consumer then raises `error`."""
+        """End the stream after the items sent so far. If given, `error` is raised in the
+        consumer.
+        """
         self._has_ended = True
         if error is not None:
             self._failure = error_to_frame(1, error, None)
         self._answer_now()
 
     async def wait_arrived(self) -> None:
-        """Wait until all items and the end have arrived at the consumer."""
+        """Wait until the consumer has acknowledged every item and the end of the stream."""
         await self._all_arrived.wait()
 
     def _answer_now(self) -> None:
@@ -157,14 +161,14 @@ class ItemSender:
             answer(self._next_batch())
 
     def ask(self, position: int, answer: Callable[[bytes], None]) -> bytes | None:
-        """Return the next items, or None if they will be passed to `answer` later.
+        """Return the next batch, or None if it will be passed to `respond` later.
 
         Raises:
-            RemoteProtocolError: The position is impossible.
+            RemoteProtocolError: If `position` is invalid.
         """
         pending = len(self._sent) + self._end_is_sent
         if position == self._position and pending:
-            return self._packed()  # The answer was lost.
+            return self._packed()  # The previous response was lost.
         if position != self._position + pending:
             raise RemoteProtocolError(
                 f"expected position {self._position} or {self._position + pending} of a stream, "
@@ -176,7 +180,7 @@ class ItemSender:
             self._end_is_sent = False
             self._all_arrived.set()
         if self._all_arrived.is_set():
-            return None  # The answer to the main call follows.
+            return None  # The response to the main call comes next.
         if not (self._waiting or self._has_ended):
             self._answer = answer
             return None
@@ -206,7 +210,9 @@ class ItemSender:
 
 
 class PullFunction(Protocol):
-    """Asks for the items from a position on; returns the function that cancels the request."""
+    """Requests the items starting at a position, and returns a function that cancels the
+    request.
+    """
 
     def __call__(
         self, position: int, timeout: float, done: Callable[[ResponseFrame | MicroosError], None], /
@@ -214,15 +220,15 @@ class PullFunction(Protocol):
 
 
 class ItemReceiver(Handle, Generic[T]):
-    """The receiving end of a stream: an async iterator. `connect` starts it.
+    """The receiving end of a stream, as an async iterator. Call `connect` to start it.
 
     Args:
-        endpoint: Of the main call, for messages.
-        of: Type of the items.
-        decode: Decodes one item in the reader's thread. Default: the protocol's decoder.
-        idle: If no item is read for so long although there are some, the stream fails [s].
-        at_caller: The caller's stream ends with the main call, whose outcome tells whether the
-            producer has succeeded. The handler's stream ends by itself.
+        endpoint: The main call's endpoint, for error messages.
+        of: The item type.
+        decode: Decodes one item in the reader's thread. Defaults to the protocol's decoder.
+        idle: Seconds that items may sit unread before the stream fails.
+        at_caller: Whether this is the caller's end. That stream ends with the main call, whose
+            outcome says whether the producer succeeded, while the handler's has its own end marker.
     """
 
     def __init__(
@@ -253,17 +259,17 @@ class ItemReceiver(Handle, Generic[T]):
 
         self._items: Iterator[msgspec.Raw] = iter(())
         self._batch: bytes | None = None
-        """The batch after `_items`, if it has arrived."""
+        """The prefetched batch that follows `_items`, if it has arrived."""
         self._position = 0
-        """Number of items in `_items` and before, with the end."""
+        """The stream position after `_items`, counting the end as an item."""
         self._changed = trio.lowlevel.ParkingLot()
         self._is_over = False
-        """No further batch will arrive."""
+        """Whether the last batch has arrived."""
         self._error: Exception | None = None
-        """Raised after the last item."""
+        """The error to raise after the last item."""
         self._seen = (0, 0)
         self._seen_at = 0.0
-        """The progress of the reader, and when it was first seen [s]."""
+        """When the reader's progress in `_seen` was first observed, for the idle timeout."""
 
     @property
     def has_begun(self) -> bool:
@@ -271,10 +277,10 @@ class ItemReceiver(Handle, Generic[T]):
         return self._batch is not None or self._position > 0
 
     def connect(self, ask: PullFunction, end_call: Callable[[MicroosError], None]) -> None:
-        """Begin to ask for items.
+        """Start pulling items.
 
         Args:
-            end_call: Ends the main call with an error of this stream.
+            end_call: Fails the main call with an error from this stream.
         """
         self._ask, self._end_call = ask, end_call
         self._seen_at = self._clock.now()
@@ -282,14 +288,16 @@ class ItemReceiver(Handle, Generic[T]):
         self._request()
 
     def disconnect(self) -> None:
-        """Stop asking: the main call is no longer in flight. Idempotent."""
+        """Stop pulling, because the main call has finished. This method is idempotent."""
         if self._ask is not None:
             self._ask = None
             self._stop_timer()
             self._cancel_request()
 
     def end(self, error: Exception | None = None) -> None:
-        """End the stream after the items that have arrived. The reader then gets `error`."""
+        """End the stream after the buffered items. If given, `error` is then raised in the
+        reader.
+        """
         self.disconnect()
         if not self._is_over:
             self._is_over, self._error = True, error
@@ -305,7 +313,7 @@ class ItemReceiver(Handle, Generic[T]):
         """Return the next item.
 
         Raises:
-            MicroosError: The stream has failed. The items before have been returned.
+            MicroosError: If the stream failed, once all earlier items have been returned.
         """
         return self.decode(await in_node(self.receive()))
 
@@ -333,7 +341,7 @@ class ItemReceiver(Handle, Generic[T]):
                 await self._changed.park()
 
     def _open_batch(self, batch: bytes) -> None:
-        """Split a batch into its items, and ask for the next one."""
+        """Split a batch into its items, and prefetch the next one."""
         try:
             items, is_last, failure = msgspec.structs.astuple(_decode_items(batch))
         except RemoteProtocolError as error:
@@ -347,7 +355,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._request()
 
     def _abort(self, error: MicroosError) -> None:
-        """Discard the unread items, and raise `error` to every later read."""
+        """Discard the unread items, and make every later read raise `error`."""
         self._items, self._batch = iter(()), None
         if self._at_caller and self._ask is not None:
             self._end_call(error)
@@ -370,13 +378,13 @@ class ItemReceiver(Handle, Generic[T]):
         return mark_as_request_error(rejection)
 
     def _fail(self, error: MicroosError) -> None:
-        """Let the reader get an error after the items that have arrived."""
+        """Raise `error` in the reader once it has consumed the buffered items."""
         if self._at_caller:
-            self._end_call(error)  # Its outcome ends the stream, unless the call is repeated.
+            self._end_call(error)  # The call's outcome ends the stream, unless it is retried.
         else:
             self.end(error)
 
-    # Asking.
+    # Pulling.
 
     def _request(self) -> None:
         if self._ask is not None:
@@ -387,7 +395,7 @@ class ItemReceiver(Handle, Generic[T]):
                 self._cancel_request = cancel
 
     def _received(self, outcome: ResponseFrame | MicroosError) -> None:
-        """Process the outcome of a request. It may arrive before `_request` ends."""
+        """Process the outcome of a pull request. This can be called before `_request` returns."""
         self._is_asking = False
         self._cancel_request = do_nothing
         if isinstance(outcome, ResponseFrame):
@@ -407,7 +415,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._cancel_request = self._clock.call_at(self._clock.now() + RETRY, self._request)
 
     def _check_progress(self) -> None:
-        """Fail if nothing was read for too long. Repeat while the main call is in flight."""
+        """Enforce the idle timeout, rescheduling this check while the main call is in flight."""
         now = self._clock.now()
         left = length_hint(self._items) + (self._batch is not None)
         seen = (self._position, left)

@@ -1,10 +1,10 @@
-"""Run jobs in tasks that are used again, because a new task costs more than most handlers.
+"""Runs jobs in reusable tasks, because spawning a task costs more than most handlers do.
 
-    start ─▶ jobs ─▶ worker: job, job, job …      no job waits: one worker runs them all
-                       └ a job waits: the jobs behind it get workers of their own
+    start ─▶ jobs ─▶ worker: job, job, job …      while no job blocks, one worker runs them all
+                       └ a job blocks: the jobs behind it get their own workers
 
-Each job runs in a new, empty context. A handler therefore sees no context variables of a local
-caller, just as it sees none of a remote one, and those that it sets end with it.
+Each job runs in a fresh, empty context. A handler therefore sees no context variables from a local
+caller, just as it sees none from a remote one, and any that it sets are discarded afterward.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from typing import Any
 import trio
 
 IDLE_MAX = 64
-"""Further workers end when they have nothing to do."""
+"""The maximum number of idle workers to keep. Any others exit when they run out of jobs."""
 
 Job = Callable[..., Coroutine[Any, Any, None]]
-"""Its first argument is a scope that cancels this job only, until it returns."""
+"""A job's first argument is a cancel scope that affects only that job, until it returns."""
 
 
 class TaskPool:
-    """The tasks of one nursery that run jobs.
+    """A pool of worker tasks in one nursery.
 
     Args:
-        on_error: Receives the exceptions that a cancelled job has raised.
+        on_error: Called with any exception that a cancelled job raises.
     """
 
     def __init__(self, nursery: trio.Nursery, on_error: Callable[[Exception], None]) -> None:
@@ -37,10 +37,12 @@ class TaskPool:
         self._jobs: deque[tuple[Job, tuple[Any, ...]]] = deque()
         self._idle: list[trio.lowlevel.Task] = []
         self._coming = 0
-        """Workers that were started or woken, and have not looked for a job yet."""
+        """The number of workers that have been started or woken but haven't yet polled the
+        queue.
+        """
 
     def start(self, job: Job, *arguments: Any) -> None:
-        """Run a job soon."""
+        """Schedule a job."""
         self._jobs.append((job, arguments))
         if not self._coming:
             self._call_worker()
@@ -53,17 +55,17 @@ class TaskPool:
             self._nursery.start_soon(self._work)
 
     async def _work(self) -> None:
-        """Run jobs until there are many idle workers."""
+        """Run jobs, and exit when there are none and enough other workers are idle."""
         self._coming -= 1
         while True:
             try:
                 with trio.CancelScope() as scope:
                     while True:
                         if self._jobs:
-                            # Not in variables: an idle worker would keep the arguments in memory.
+                            # Avoid locals, which would keep the arguments alive while idle.
                             await self._run(scope, *self._jobs.popleft())
                             if scope.cancel_called:
-                                break  # The next job needs another scope.
+                                break  # The next job needs a fresh scope.
                         elif len(self._idle) < IDLE_MAX:
                             await self._wait()
                         else:
@@ -87,7 +89,7 @@ class TaskPool:
     def _run(
         self, scope: trio.CancelScope, job: Job, arguments: tuple[Any, ...]
     ) -> Generator[Any, Any, None]:
-        """Run a job in a new context. Before it waits, call workers for the jobs behind it."""
+        """Run a job in a fresh context, waking workers for the queued jobs whenever it blocks."""
         context = Context()
         running = job(scope, *arguments)
         step, value = running.send, None
@@ -100,5 +102,5 @@ class TaskPool:
                 self._call_worker()
             try:
                 step, value = running.send, (yield message)
-            except BaseException as error:  # trio throws if the job has awaited something else.
+            except BaseException as error:  # trio throws if the job awaits a foreign awaitable.
                 step, value = running.throw, error
