@@ -1,4 +1,4 @@
-"""The log of events on a member: publishing, reading, and keeping disk space free.
+"""The event log on a member: publishing, reading and disk space management.
 
     publish ─▶ Raft log ─▶ `EventMachine` on every member ─▶ read
                              open chunk, newest chunks           from memory
@@ -40,23 +40,24 @@ from microos.raft.composite import MachineRestored
 
 DISK_RESERVE = 256 * limits.MIB
 DISK_RESERVE_FRACTION = 0.125
-"""New events are refused while the leader's disk has less free space than that, and less than this
-share of its size."""
+"""Publishing is paused while the leader's free disk space is below both `DISK_RESERVE` and this
+fraction of the disk's size.
+"""
 
 DISK_POLL_INTERVAL = 1.0
-"""Between two looks at the disk while events arrive [s]."""
+"""Seconds between checks of the free disk space while events are arriving."""
 
 DISK_POLL_INTERVAL_PAUSED = 2.0
-"""The same while they are refused [s]."""
+"""Seconds between those checks while publishing is paused."""
 
 CHUNK_CACHE_SIZE = 8
-"""Chunks of files that are kept in memory for their readers."""
+"""How many decoded chunks are cached for readers."""
 
 _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
 
 
 class EventLog:
-    """The events of the cluster, as its members have them."""
+    """The `EventStore` of a member, backed by the Raft log."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -67,14 +68,14 @@ class EventLog:
         self._store = ChunkStore(kernel.runtime.disk, self.machine)
         self._replication = ChunkReplication(kernel, self.machine, self._store)
         self._loaded: dict[str, EventChunk] = {}
-        """Chunks that were read from files, the last one used last."""
+        """An LRU cache of decoded chunks by file name, with the most recently used one last."""
         self._publisher = EventPublisher(kernel)
         self.on_expired: Callable[[EventChunk], Awaitable[None]] = _ignore
-        """Called on the leader with each chunk that was removed because of its age or size."""
+        """Called on the leader with each chunk that the retention policy removes."""
         self._expiring = trio.Lock()
-        """A thousand chunks may be removed at once. They do not fit into memory together."""
+        """Loads removed chunks one at a time, since a thousand of them wouldn't fit in memory."""
         self._has_old_files = False
-        """Files of removed chunks may still exist."""
+        """Whether files of removed chunks may still exist."""
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._answer, while_draining=True)
         if self.machine.keeps_files:
@@ -85,7 +86,7 @@ class EventLog:
         if isinstance(event, MachineRestored):
             self._replication.wake()
             self._has_old_files |= not self._kernel.log.is_local
-        # A node that starts applies old entries. The leader of that time has reported them.
+        # A starting node replays old entries, which the leader at the time has already reported.
         reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
         if isinstance(event, ChunkRemoved):
             if reports:
@@ -118,8 +119,8 @@ class EventLog:
 
     @cached_property
     def _remote(self) -> EventStore:
-        """The events of another member, while this node is an observer."""
-        from microos.event._remote import RemoteLog  # Few nodes need it.
+        """Another member's log, which this node reads while it is an observer."""
+        from microos.event._remote import RemoteLog  # Imported lazily, as few nodes need it.
 
         return RemoteLog(self._kernel, self._publisher)
 
@@ -130,8 +131,8 @@ class EventLog:
     async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         if after < self.machine.last or self._clock.now() >= until:
-            await trio.lowlevel.checkpoint()  # In all other cases it waits below.
-        while self._kernel.log.is_local:  # This node may become an observer meanwhile.
+            await trio.lowlevel.checkpoint()  # Otherwise the wait below is the checkpoint.
+        while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.machine.last:
                 page = await self._next(after, selection)
                 if page.events or page.missing or self._clock.now() >= until:
@@ -145,7 +146,7 @@ class EventLog:
         return await self._remote.read(after, selection, until=until)
 
     async def _next(self, after: int, selection: EventFilter) -> EventPage:
-        """Return the next selected events, perhaps none."""
+        """Return the next page of matching events, which may be empty."""
         end, found = self.machine.last, list[StoredEvent]()
 
         def take(part: Iterator[StoredEvent]) -> bool:
@@ -189,12 +190,13 @@ class EventLog:
         *,
         reverse: bool = False,
     ) -> int:
-        """Search the log in parts, and let other tasks run between them.
+        """Scan the log in batches, yielding to other tasks between them.
 
         Args:
-            take: Called with the selected events of each part. Returns whether they are enough.
+            take: Called with the matching events of each batch. Returns True to stop the scan.
 
-        Returns the number of chunks that no node can send.
+        Returns:
+            The number of chunks that were skipped because no node could supply them.
         """
         missing = 0
         for number, each in enumerate(self._chunks(selection, after, reverse=reverse)):
@@ -217,8 +219,8 @@ class EventLog:
     def _chunks(
         self, selection: EventFilter, after: int, *, reverse: bool = False
     ) -> list[ClosedChunk | EventChunk]:
-        """Return the chunks that may contain selected events, in order, the open one as it is."""
-        # If the open chunk is closed meanwhile, it still has all events that are the newest now.
+        """Return the chunks that may contain matching events, in scan order."""
+        # Even if the open chunk is closed during the scan, this object keeps its events.
         chunks: list[ClosedChunk | EventChunk] = [self.machine.open]
         for each in reversed(self.machine.closed):
             if not reverse and each.last <= after:
@@ -228,7 +230,7 @@ class EventLog:
         return chunks if reverse else chunks[::-1]
 
     async def _answer(self, call: IncomingCall) -> bytes:
-        """Answer a node without a log."""
+        """Serve a read or a search for a node that has no log."""
         if not self._kernel.log.is_local:
             raise UnavailableError("this node has no log; ask another one")
         request = _decode_request(call.body)
@@ -243,7 +245,7 @@ class EventLog:
     # Closed chunks.
 
     async def load(self, closed: ClosedChunk | EventChunk) -> EventChunk | None:
-        """Return a chunk from memory, a file or another member. None if none has it."""
+        """Load a chunk from memory, disk or another member. Return None if it is unavailable."""
         if isinstance(closed, EventChunk):
             return closed
         chunk = self.machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
@@ -258,10 +260,11 @@ class EventLog:
         return chunk
 
     async def _keep_space(self) -> None:
-        """Keep some of the disk free for config and locks, which are in the same log as events.
+        """Reserve disk space for config and locks, which share the Raft log with events.
 
-        All nodes keep the same events. So the leader decides for them. Each node deletes the files
-        of removed events, because perhaps no snapshot is due for a long time.
+        Every node retains the same events, so the leader decides for all of them when to pause
+        publishing. Each node also deletes the files of removed chunks here, because the next
+        snapshot may be a long way off.
         """
         while True:
             if self.machine.is_paused:
@@ -271,18 +274,18 @@ class EventLog:
                     await self._changed.wait()
                 await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
             try:
-                # `_expired` still reads the files.
+                # Don't delete files that `_expired` is still reading.
                 if self.machine.is_paused or (self._has_old_files and not self._expiring.locked()):
                     self._has_old_files = False
                     await self._store.remove_old()
                 if self._kernel.log.leads():
                     free, size = await self._kernel.runtime.disk.space()
                     is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
-                    if is_short or self.machine.is_paused:  # This also removes old events.
+                    if is_short or self.machine.is_paused:  # The command also applies retention.
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):
-                self._has_old_files = True  # Try again.
+                self._has_old_files = True  # Retry in the next round.
 
 
 async def _ignore(chunk: EventChunk) -> None:
-    """Do nothing."""
+    """The default for `EventLog.on_expired`."""
