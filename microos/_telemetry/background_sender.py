@@ -30,8 +30,10 @@ FLUSH_TIMEOUT = 2.0
 """Seconds that `flush` waits, so that a hung destination can't keep the process from exiting."""
 
 LINGER = 0.02
-"""Seconds that an item waits for more to arrive. Waking up for each log line would cost the
-application more than writing it does."""
+"""Seconds to wait for more items before sending. Waking the thread for every log line would cost
+the
+application more than writing the line does.
+"""
 
 RETRY_BACKOFF = Backoff(1.0, 60.0)
 
@@ -79,7 +81,7 @@ class BackgroundSender(Generic[T]):
         # The counts are separate because different threads update them.
         self._overflowed = self._undelivered = 0
         self.has_exited = False
-        """Whether the thread is done. From then on, only `send_now` delivers items."""
+        """Whether the thread has exited, after which only `send_now` delivers items."""
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
 
@@ -207,7 +209,7 @@ def _restart_in_child() -> None:
         else:
             sender._start()
     if multiprocessing := sys.modules.get("multiprocessing.util"):
-        # Its children exit without running the `atexit` functions.
+        # `multiprocessing` children exit without running `atexit` handlers.
         multiprocessing.register_after_fork(
             flush, lambda _: multiprocessing.Finalize(None, flush, exitpriority=0)
         )

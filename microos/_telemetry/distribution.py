@@ -1,12 +1,12 @@
-"""Distributions of measured values, in buckets of equal relative width.
+"""Exponential histograms, whose buckets all have the same relative width.
 
     base b = 2^(1/factor)      bucket i counts the values in (b^i, b^(i+1)]
 
-Two distributions are merged without any loss, so the quantiles of a cluster are as exact as those
-of one node. With a factor of 64 they are within 0.6 % of the true values. Half the factor joins
-neighboring buckets, and doubles the error.
+Merging is lossless, so cluster-wide quantiles are as accurate as those of a single node: within
+0.6% of the true value at a factor of 64. Halving the factor merges neighboring buckets and doubles
+the error.
 
-Source: the exponential histogram of OpenTelemetry.
+Source: OpenTelemetry's exponential histogram.
 """
 
 from __future__ import annotations
@@ -20,46 +20,62 @@ from typing import Annotated
 import msgspec
 
 FACTOR = 64
-"""Buckets from one power of two to the next."""
+"""The number of buckets between consecutive powers of two."""
 
 BUCKETS_MAX = 1024
-"""Buckets of one distribution. With more, it continues with half the factor."""
+"""A distribution that grows beyond this many buckets halves its factor."""
 
 
 _Index = Annotated[int, msgspec.Meta(ge=-1075 * FACTOR, le=1024 * FACTOR)]
-"""Those of all positive numbers."""
+"""The range of bucket indexes that covers every positive float."""
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Distribution(msgspec.Struct, array_like=True):
-    """Counts values by bucket. Not safe in several threads."""
+    """An exponential histogram of measured values, from which quantiles can be estimated.
+
+    Distributions are mergeable, but not thread-safe. To record values from several threads, use a
+    `Histogram`.
+
+    Example:
+        >>> latency = microos.metrics.Distribution.of([0.1, 0.2, 0.3])
+        >>> latency.add(2.0)
+        >>> latency.count, round(latency.quantile(0.5), 2)
+        (4, 0.2)
+    """
 
     buckets: dict[_Index, _Count] = {}
-    """Number of values, by index."""
+    """Maps each bucket index to the number of values in that bucket."""
     factor: Annotated[int, msgspec.Meta(ge=1, le=FACTOR)] = FACTOR
+    """The resolution, as the number of buckets per power of two."""
     not_positive: _Count = 0
-    """Number of values that are 0 or less. They have no bucket."""
+    """The number of values that are zero or negative, which belong to no bucket."""
     sum: float = 0.0
+    """The exact sum of all values."""
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Distribution:
-        """Return the distribution of up to `BUCKETS_MAX` finite values. Faster than `add`."""
+        """Build a distribution from many values, which is faster than calling `add` for each.
+
+        Args:
+            values: Up to 1,024 finite numbers.
+        """
         indexes = Counter([ceil(log2(value) * FACTOR) - 1 for value in values if value > 0.0])
         return cls(dict(indexes), FACTOR, len(values) - indexes.total(), sum(values))
 
     @property
     def count(self) -> int:
-        """Number of all values."""
+        """The total number of values."""
         return self.not_positive + sum(self.buckets.values())
 
     @property
     def mean(self) -> float:
-        """The mean of all values; 0 if there are none."""
+        """The arithmetic mean, or 0 if the distribution is empty."""
         return self.sum / (self.count or 1)
 
     @property
     def deviation(self) -> float:
-        """The standard deviation, as exact as the quantiles; 0 if there are no values."""
+        """The standard deviation, estimated from the buckets, or 0 if there are no values."""
         mean, squares = self.mean, self.not_positive * self.mean**2
         for index, count in self.buckets.items():
             squares += count * (self._middle(index) - mean) ** 2
@@ -67,15 +83,18 @@ class Distribution(msgspec.Struct, array_like=True):
 
     @property
     def error(self) -> float:
-        """The largest relative error of a quantile."""
+        """The maximum relative error of a quantile estimate."""
         base: float = 2.0 ** (1 / self.factor)
         return (base - 1.0) / (base + 1.0)
 
     def add(self, value: float) -> None:
-        """Count one value.
+        """Record one value.
+
+        Args:
+            value: A finite number.
 
         Raises:
-            ValueError: It is infinite, or no number.
+            ValueError: If `value` is infinite or NaN.
         """
         if 0.0 < value < inf:
             buckets, index = self.buckets, ceil(log2(value) * self.factor) - 1
@@ -88,11 +107,15 @@ class Distribution(msgspec.Struct, array_like=True):
         elif -inf < value <= 0.0:
             self.not_positive += 1
         else:
-            raise ValueError(f"expected a finite number, found {value}")
+            raise ValueError(f"expected a finite number, got {value}")
         self.sum += value
 
     def merge(self, other: Distribution) -> None:
-        """Add all values of another distribution."""
+        """Add the values of another distribution to this one.
+
+        Args:
+            other: The distribution to merge in. If its resolution is lower, this one adopts it.
+        """
         while self.factor > other.factor:
             self._coarsen()
         shift = (other.factor // self.factor).bit_length() - 1
@@ -111,7 +134,7 @@ class Distribution(msgspec.Struct, array_like=True):
         return copy
 
     def _coarsen(self) -> None:
-        """Join neighboring buckets."""
+        """Halve the resolution by merging neighboring buckets."""
         buckets: dict[int, int] = {}
         for index, count in self.buckets.items():
             buckets[index >> 1] = buckets.get(index >> 1, 0) + count
@@ -119,7 +142,11 @@ class Distribution(msgspec.Struct, array_like=True):
         self.factor //= 2
 
     def quantile(self, fraction: float) -> float:
-        """Return the value below which this fraction of all values lies; 0 if there are none."""
+        """Return an estimate of a quantile, or 0 if the distribution is empty.
+
+        Args:
+            fraction: The quantile, from 0 to 1. For example, 0.99 is the 99th percentile.
+        """
         rank = fraction * (self.count - 1) - self.not_positive
         if rank < 0:
             return 0.0
@@ -132,14 +159,21 @@ class Distribution(msgspec.Struct, array_like=True):
         return estimate
 
     def _middle(self, index: int) -> float:
-        """Return the harmonic mean of a bucket: its relative error is the same at both ends."""
+        """Return a bucket's harmonic mean, which has the same relative error at both bounds."""
         return float(2.0 ** (index / self.factor) * (1.0 + self.error))
 
     def up_to(self, powers: range) -> list[int]:
-        """Return how many values are at most 2^n, for each n of an ascending range."""
+        """Return cumulative counts, as in the `le` buckets of a Prometheus histogram.
+
+        Args:
+            powers: An ascending range of exponents.
+
+        Returns:
+            For each `n` in `powers`, the number of values that are at most `2**n`.
+        """
         counts = [0] * len(powers)
         for index, count in self.buckets.items():
-            # The bucket ends at 2^((index + 1) / factor).
+            # The bucket's upper bound is 2^((index + 1) / factor).
             power = max(-(-(index + 1) // self.factor), powers.start)
             if power < powers.stop:
                 counts[power - powers.start] += count

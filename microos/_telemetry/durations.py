@@ -1,4 +1,4 @@
-"""Counts the durations of a node's operations."""
+"""Latency histograms for a node's operations, fed by their spans."""
 
 from __future__ import annotations
 
@@ -10,39 +10,39 @@ from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import Family, Registry
 
 FACTOR = 8
-"""Resolution of the recent durations. Their quantiles are within 4.4 % of the true values."""
+"""The resolution of the recent durations, which keeps their quantiles within 4.4%."""
 
 NEW_MAX = 500
-"""Number of spans of the same name that are added to the histogram together, which is faster."""
+"""Durations are buffered and added to the histogram in batches of this size, which is faster."""
 
 Labels = tuple[str, ...]
 
 
 class SpanDurations(Histogram):
-    """A histogram of the spans of one kind. Pass it to `Recorder.span`.
+    """A latency histogram for one kind of span. Pass it to `SpanRecorder.span`.
 
-    Its label `outcome` is `ok`, `cancelled` or the type of an exception. It also keeps the recent
-    durations apart, because `node.history` needs them every 10 s. A comparison of the whole
-    histogram with an earlier copy would take much longer.
+    The `outcome` label is `ok`, `cancelled` or the name of an exception type. Recent durations are
+    also tracked separately, because `node.history` samples them every 10 seconds, and diffing the
+    whole histogram against an earlier copy would be much slower.
 
     Args:
-        label: Of the names of the spans. Empty: they are counted together.
+        label: The label that holds the span name. If empty, spans aren't broken down by name.
     """
 
     def __init__(self, registry: Registry, name: str, help: str, label: str = "") -> None:
         self._has_names = bool(label)
         self._new: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
-        """By name and outcome."""
+        """Buffered durations, keyed by span name and outcome."""
         self._recent: dict[Labels, Distribution] = {}
         labels = [label, "outcome"] if label else ["outcome"]
         super().__init__(name, help, labels, registry=registry)
 
     def add(self, name: str, error: str, duration: float) -> None:
-        """Count an operation.
+        """Record the duration of one operation.
 
         Args:
-            error: Of its span; empty if there was none.
-            duration: [s].
+            error: The span's error, or an empty string if it succeeded.
+            duration: The duration in seconds.
         """
         new = self._new[name, error and error.partition(":")[0]]
         new.append(duration)
@@ -50,13 +50,13 @@ class SpanDurations(Histogram):
             self.settle()
 
     def settle(self) -> None:
-        """Add the last spans to the histogram and to the recent durations."""
+        """Move the buffered durations into the histogram and the recent durations."""
         new, self._new = self._new, defaultdict(list)
         for (name, error), durations in new.items():
             outcome = error or "ok"
             labels: Labels = (name, outcome) if self._has_names else (outcome,)
             found = Distribution.of(durations)
-            # Only the thread of the node uses these series, so they need no lock.
+            # Only the node's thread uses these series, so they need no lock.
             self.labels(*labels)._distribution.merge(found)
             if labels not in self._recent and len(self._recent) < SERIES_MAX:
                 self._recent[labels] = Distribution(factor=FACTOR)
@@ -64,12 +64,12 @@ class SpanDurations(Histogram):
                 self._recent[labels].merge(found)
 
     def take(self) -> dict[Labels, Distribution]:
-        """Return the durations since the last call, by labels."""
+        """Return the durations recorded since the previous call, keyed by label values."""
         self.settle()
         recent, self._recent = self._recent, {}
         return recent
 
     def collect(self) -> Family:
-        """Return all series as they are now."""
+        """Return a snapshot of all series, including the buffered durations."""
         self.settle()
         return super().collect()

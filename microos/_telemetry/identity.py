@@ -1,14 +1,16 @@
-"""The service and the node that run in this process, for its log lines and exported metrics."""
+"""The service and node names that this process attaches to its logs and exported metrics."""
 
 from __future__ import annotations
 
 identity: dict[str, str] = {}
-"""`service.name`, `service.version` and `service.node.name`, as Elastic Common Schema names them.
-Empty until a node opens. Several nodes: those of the first."""
+"""The Elastic Common Schema fields `service.name`, `service.version` and `service.node.name`.
+
+This is empty until a node opens. If the process has several nodes, it describes the first.
+"""
 
 
 def identify(node: str, service: tuple[str, str] | None) -> None:
-    """Set the name of the node, and the name and the version of its first service."""
+    """Record the node's name, and the name and version of its first service."""
     identity.clear()
     if service is not None:
         identity["service.name"], identity["service.version"] = service

@@ -1,4 +1,4 @@
-"""Converts the notes that a node's components report into log records: level, event, fields.
+"""Converts a node's diagnostic events into log records with a level, an event name and fields.
 
     gossip.joined node=3f… name=b address=127.0.0.1:7947
 
@@ -14,56 +14,56 @@ from typing import Any
 import msgspec
 
 NAMES_MAX = 4096
-"""Names that a `DiagnosticConverter` remembers. Further nodes appear with their ids."""
+"""How many node names a `DiagnosticConverter` caches. Any further nodes are logged by ID."""
 
 ITEMS_MAX = 16
-"""Longest list in a text line; `+n` stands for the others. JSON lines are complete."""
+"""Text output truncates lists to this many items and appends `+n`. JSON output is complete."""
 
 
 class LogRecord(msgspec.Struct, frozen=True):
-    """One log line without its time."""
+    """A structured log entry, without a timestamp."""
 
     level: str
     """`info`, `warning` or `error`."""
     event: str
-    """`source.what_happened`."""
+    """The event name, in the form `source.what_happened`."""
     fields: dict[str, Any]
-    """Plain values only: text, numbers, booleans, None, and lists of these."""
+    """Values are limited to strings, numbers, booleans, None, and lists of those."""
 
     def __str__(self) -> str:
         return " ".join([self.event, *(f"{key}={quoted(v)}" for key, v in self.fields.items())])
 
 
 def record(level: str, event: str, fields: dict[str, Any]) -> LogRecord:
-    """Return a record with its fields converted to plain values."""
+    """Build a record, converting its fields to primitive values."""
     return LogRecord(level, event, {key: _plain(value) for key, value in fields.items()})
 
 
 def record_of(source: str, note: object) -> LogRecord | None:
-    """Return the log record for a note, or None if such notes are not logged."""
+    """Return the log record for a diagnostic event, or None if its type isn't logged."""
     logged_as = getattr(note, "_logged_as", None)
     if logged_as is None or not isinstance(note, msgspec.Struct):
         return None
     level, event = logged_as
-    # An application that keeps nothing in memory loses nothing when all its workers restart.
+    # If the application keeps nothing in memory, it loses nothing when all its workers restart.
     level = level if getattr(note, "application_data", True) else "info"
     return record(level, f"{source}.{event}", _fields(note))
 
 
 class DiagnosticConverter:
-    """Converts the notes of one node to log records, with the names of nodes in place of ids."""
+    """Converts one node's diagnostic events to log records, replacing node IDs with names."""
 
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
 
     def record_of(self, source: str, note: object) -> LogRecord | None:
-        """Return the log record for a note, or None if such notes are not logged."""
+        """Return the log record for a diagnostic event, or None if its type isn't logged."""
         found = record_of(source, note)
         if found is None:
             return None
         fields = found.fields
         if "node" in fields and "name" in fields:
-            # A member has joined: show both, and only the name from now on.
+            # A member has joined. Log both its ID and its name here, and only the name afterwards.
             if len(self._names) < NAMES_MAX:
                 self._names[fields["node"]] = fields["name"]
             return found
@@ -76,7 +76,7 @@ class DiagnosticConverter:
 
 
 def _fields(note: msgspec.Struct) -> dict[str, Any]:
-    """Return the fields of a note. A part without a text form is replaced by its own fields."""
+    """Return an event's fields, flattening nested structs that don't define `__str__`."""
     fields: dict[str, Any] = {}
     for name in note.__struct_fields__:
         value = getattr(note, name)
@@ -103,19 +103,16 @@ def _plain(value: Any) -> Any:
 
 
 def text_of(value: Any) -> str:
-    """Return the text of any value, in valid Unicode. It never raises."""
+    """Return `str(value)` as valid Unicode, or a placeholder if that raises."""
     try:
         text = str(value)
     except Exception as error:
-        text = f"<{type(value).__name__} without a text: {type(error).__name__}>"
+        text = f"<unprintable {type(value).__name__}: {type(error).__name__}>"
     return text.encode("utf-8", "backslashreplace").decode()
 
 
 def shown(text: str) -> str:
-    """Return a text for a terminal, without control characters, so that it cannot forge a line.
-
-    Its further lines are indented.
-    """
+    """Escape control characters and indent continuation lines, to prevent log injection."""
     if text.isprintable():
         return text
     return "".join(
@@ -125,7 +122,7 @@ def shown(text: str) -> str:
 
 
 def quoted(value: Any) -> str:
-    """Return a value as it appears after `name=` in a line. It contains no line break."""
+    """Format a value for a `name=value` pair. The result never contains a line break."""
     match value:
         case None:
             return "-"
@@ -138,6 +135,6 @@ def quoted(value: Any) -> str:
             more = [f"+{len(value) - ITEMS_MAX}"] if len(value) > ITEMS_MAX else []
             return ",".join(items + more) or "-"
     text = text_of(value)
-    # Quote text from other nodes, so that it cannot forge a log line or a field.
+    # Strings can come from other nodes, so quote any that could forge a log line or a field.
     plain = text.isprintable() and not any(c in ' "=' for c in text) and text
     return text if plain else msgspec.json.encode(text).decode()

@@ -1,10 +1,10 @@
-"""The kinds of metrics: counters, gauges and histograms.
+"""The metric types: counters, gauges and histograms.
 
     metric   Counter("orders", ..., ["shop", "kind"])
     series   orders.labels("berlin", "book")            one for each combination of label values
 
-A metric without labels has a single series, and also its methods. All of them are safe in every
-thread. The names are those of prometheus_client.
+A metric without labels has a single series, whose methods it exposes directly. Metrics and series
+are thread-safe, and their API follows prometheus_client.
 """
 
 from __future__ import annotations
@@ -23,24 +23,26 @@ from microos._telemetry.log_record import text_of
 from microos._telemetry.metric_registry import NAME, Family, Registry, Sample, registry
 
 OVERFLOW = "overflow"
-"""The label values of the series that counts what has no series of its own."""
+"""The value of every label in the catch-all series that takes over at the cardinality limit."""
 
 BEGAN = time.time_ns()
-"""No metric has counted anything before [ns]."""
+"""The start time of cumulative metrics, as Unix time in nanoseconds."""
 
 _logger = logging.getLogger("microos.metrics")
 
 _lock = threading.RLock()
-"""Of all values. A signal handler may interrupt a thread that holds it, and use metrics, too."""
+"""Guards all metric values. It is reentrant because a signal handler that updates a metric may
+interrupt the thread that holds it.
+"""
 
-# A fork waits until no other thread holds the lock. Otherwise it would stay locked in the child.
+# Hold the lock across a fork. If another thread held it, it would stay locked in the child.
 os.register_at_fork(
     before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
 )
 
 
 class _AtomicNumber:
-    """A number that several threads change."""
+    """A float that can be updated from several threads."""
 
     __slots__ = ("value",)
 
@@ -53,69 +55,115 @@ class _AtomicNumber:
         return self.value
 
     def reset(self) -> None:
-        """Begin at 0 again. Prometheus takes this for a restart of the process."""
+        """Reset the value to 0, which Prometheus interprets as a process restart."""
         with _lock:
             self.value = 0.0
 
 
 class CounterSeries(_AtomicNumber):
-    """A number that only grows."""
+    """One time series of a `Counter`: a monotonically increasing value.
+
+    Example:
+        >>> orders = microos.metrics.Counter("orders", "Orders placed.", ["shop"])
+        >>> hamburg = orders.labels("hamburg")
+        >>> hamburg.inc(2)
+        >>> hamburg.read()
+        2.0
+    """
 
     __slots__ = ()
 
     def inc(self, amount: float = 1.0) -> None:
-        """Add an amount.
+        """Increment the counter.
+
+        Args:
+            amount: A non-negative number to add. Defaults to 1.
 
         Raises:
-            ValueError: It is negative.
+            ValueError: If `amount` is negative or NaN.
         """
         if not amount >= 0.0:
-            raise ValueError(f"a counter only grows, so it cannot add {amount}; use a Gauge")
+            raise ValueError(f"counters can only increase, got {amount}; use a Gauge instead")
         with _lock:
             self.value += amount
 
 
 class GaugeSeries(_AtomicNumber):
-    """A number that grows and shrinks."""
+    """One time series of a `Gauge`: a value that can go up and down.
+
+    Example:
+        >>> depth = microos.metrics.Gauge("queue_depth", "Queued jobs.", ["queue"])
+        >>> emails = depth.labels("emails")
+        >>> emails.set(5)
+        >>> emails.dec()
+        >>> emails.read()
+        4.0
+    """
 
     __slots__ = ()
 
     def set(self, value: float) -> None:
-        """Replace the value."""
+        """Set the gauge.
+
+        Args:
+            value: The new value.
+
+        Raises:
+            TypeError: If `value` is not a number.
+        """
         with _lock:
-            self.value = value + 0.0  # Raises a TypeError for anything but a number.
+            self.value = value + 0.0  # The addition raises TypeError for non-numbers.
 
     def inc(self, amount: float = 1.0) -> None:
-        """Add an amount."""
+        """Increment the gauge.
+
+        Args:
+            amount: The number to add. Defaults to 1.
+        """
         with _lock:
             self.value += amount
 
     def dec(self, amount: float = 1.0) -> None:
-        """Subtract an amount."""
+        """Decrement the gauge.
+
+        Args:
+            amount: The number to subtract. Defaults to 1.
+        """
         with _lock:
             self.value -= amount
 
 
 class HistogramSeries:
-    """The distribution of measured values."""
+    """One time series of a `Histogram`: a distribution of observed values.
+
+    Example:
+        >>> sizes = microos.metrics.Histogram("upload_bytes", "Upload sizes.", ["format"])
+        >>> png = sizes.labels("png")
+        >>> png.observe(2048)
+        >>> png.read().count
+        1
+    """
 
     __slots__ = ("_distribution",)
 
     def __init__(self) -> None:
         self._distribution = Distribution()
-        """Use it directly only if a single thread writes and reads this series."""
+        """Direct access bypasses the lock, so it is only safe if one thread owns the series."""
 
     def observe(self, value: float) -> None:
-        """Count one value.
+        """Record an observation.
+
+        Args:
+            value: A finite number, in the metric's unit.
 
         Raises:
-            ValueError: It is infinite, or no number.
+            ValueError: If `value` is infinite or NaN.
         """
         with _lock:
             self._distribution.add(value)
 
     def time(self) -> Timer:
-        """Return a block whose duration is counted [s]."""
+        """Return a context manager that observes the duration of its block, in seconds."""
         return Timer(self)
 
     def read(self) -> Distribution:
@@ -124,13 +172,24 @@ class HistogramSeries:
             return self._distribution.copy()
 
     def reset(self) -> None:
-        """Forget all values. Prometheus takes this for a restart of the process."""
+        """Discard all observations, which Prometheus interprets as a process restart."""
         with _lock:
             self._distribution = Distribution()
 
 
 class Timer:
-    """Measures how long a block runs."""
+    """A context manager that records the duration of its block in a histogram, in seconds.
+
+    `Histogram.time` and `HistogramSeries.time` return one. The duration is recorded even if the
+    block raises an exception.
+
+    Example:
+        >>> latency = microos.metrics.Histogram("render_seconds", "Time to render a page.")
+        >>> with latency.time():
+        ...     page = "<h1>Hello</h1>"
+        >>> latency.labels().read().count
+        1
+    """
 
     __slots__ = ("_began", "_series")
 
@@ -148,18 +207,20 @@ S = TypeVar("S", CounterSeries, GaugeSeries, HistogramSeries)
 
 
 class Metric(Generic[S]):
-    """A named family of series.
+    """A named metric with one time series for each combination of label values.
 
     Args:
-        name: Letters, digits and underscores. By convention it ends with the unit, such as
-            `_seconds` or `_bytes`.
-        help: What it measures, in one sentence.
-        labels: Names of the labels, or their names with default values: {"shop": "berlin"}.
-        registry: Where it is listed; default: that of the process.
+        name: The metric name, made of letters, digits and underscores. By convention it ends with
+            the unit, such as `_seconds` or `_bytes`.
+        help: One sentence that describes what is measured.
+        labels: A sequence of label names, or a mapping from names to default values, such as
+            `{"shop": "berlin"}`. By default, the metric has no labels.
+        registry: The registry to add the metric to. Defaults to the process-wide one.
 
     Raises:
-        ValueError: A name is wrong, or another metric has it.
-        TypeError: `help` is no text.
+        ValueError: If a name is invalid, or a metric with the same name but a different type or
+            different labels is already registered.
+        TypeError: If `help` is not a string.
     """
 
     kind: ClassVar[str]
@@ -176,52 +237,57 @@ class Metric(Generic[S]):
     ) -> None:
         if not isinstance(help, str):
             raise TypeError(
-                f"metric {name!r}: the second argument says what it measures, found {help!r}; the "
-                "names of the labels come after it"
+                f"metric {name!r}: expected a help string as the second argument, got {help!r}; "
+                "label names are the third argument"
             )
         if name.endswith("_total") and self.kind != "counter":
-            raise ValueError(f"metric {name!r}: only counters end with _total; rename it")
+            raise ValueError(f"metric {name!r}: only counters may end with _total; rename it")
         if "le" in labels or len({*labels}) < len(labels):
             raise ValueError(
-                f"metric {name!r}: the labels {list(labels)} are not unique, or one is `le`, which "
-                "Prometheus uses for histograms; rename them"
+                f"metric {name!r}: the labels {list(labels)} contain a duplicate or `le`, which "
+                "Prometheus reserves for histograms; rename them"
             )
         if isinstance(labels, str):
-            raise ValueError(f"metric {name!r}: labels is a list of names; write [{labels!r}]")
+            raise ValueError(f"metric {name!r}: labels must be a list of names; use [{labels!r}]")
         for each in (name, *labels):
             if not NAME.fullmatch(each):
                 raise ValueError(
                     f"metric {name!r}: the name {each!r} is invalid; use letters, digits and "
-                    "underscores, and begin with a letter"
+                    "underscores, starting with a letter"
                 )
         self.name = name.removesuffix("_total") if self.kind == "counter" else name
-        """The name, without the suffix `_total` of a counter."""
+        """The metric name. For a counter, it excludes the `_total` suffix."""
         self.help = help
         """What the metric measures."""
         self.label_names = tuple(labels)
-        """The names of its labels, in order."""
+        """The label names, in order."""
         self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
         self._series: dict[tuple[str, ...], S] = {}
         known = registry._add(self)
         if known is not self:
             if (type(known), known.label_names) != (type(self), self.label_names):
                 raise ValueError(
-                    f"metric {name!r} was declared before as a {known.kind} with the labels "
+                    f"metric {name!r} is already declared as a {known.kind} with the labels "
                     f"{list(known.label_names)}; choose another name"
                 )
-            # A module was loaded again, for example by a notebook.
+            # The declaring module was reloaded, as happens in notebooks, so share the series.
             self._series = known._series
         if len(self._defaults) == len(labels):
             self.labels()
 
     def labels(self, *values: object, **named: object) -> S:
-        """Return the series with these label values, in the order of the names or by name.
+        """Return the series for a combination of label values, creating it if necessary.
 
-        If they are given by name, those with a default value may be left out. Keep the series if it
-        is used often. Beyond 1000 series, all others share one.
+        On hot paths, keep the series instead of looking it up each time. Once a metric has 1,000
+        series, all new combinations share a single series whose labels are `overflow`.
+
+        Args:
+            values: The label values, in the order of `label_names`. They are converted to strings.
+            named: The label values by name, as an alternative to `values`. Labels that have a
+                default may be omitted.
 
         Raises:
-            ValueError: A label is missing or unknown.
+            ValueError: If a label is missing or unknown.
         """
         series = self._series.get(values)  # type: ignore[arg-type]
         if series is None or named:
@@ -229,14 +295,14 @@ class Metric(Generic[S]):
         return series
 
     def _find(self, values: tuple[object, ...], named: dict[str, object]) -> S:
-        """Return a series, and create it if there is none."""
+        """The slow path of `labels`: validate the values, then get or create the series."""
         if not values:
             named = {**self._defaults, **named}
         if named.keys() == set(self.label_names) and not values:
             values = tuple(named[name] for name in self.label_names)
         elif named or len(values) != len(self.label_names):
             raise ValueError(
-                f"metric {self.name!r} has the labels {list(self.label_names)}, found "
+                f"metric {self.name!r} has the labels {list(self.label_names)}, got "
                 f"{named or list(values)}; pass a value for each of them to labels()"
             )
         texts = tuple(map(text_of, values))
@@ -250,8 +316,8 @@ class Metric(Generic[S]):
                 series = self._series.setdefault(texts, self._new_series())
         if is_first_overflow:
             _logger.warning(
-                "metric %r has %d series, which is the limit; the next ones are counted together "
-                "as %r; use labels with fewer values",
+                "metric %r has reached the limit of %d series, so new ones are aggregated "
+                "as %r; use labels with lower cardinality",
                 self.name,
                 limits.SERIES_MAX,
                 OVERFLOW,
@@ -264,48 +330,131 @@ class Metric(Generic[S]):
             series.reset()
 
     def collect(self) -> Family:
-        """Return all series as they are now."""
+        """Return a snapshot of all series."""
         samples = [Sample(labels, series.read()) for labels, series in list(self._series.items())]
         return Family(self.name, self.kind, self.help, self.label_names, samples)
 
 
 class Counter(Metric[CounterSeries]):
-    """Counts events, such as requests. Prometheus shows it with the suffix `_total`."""
+    """A metric that only increases, such as the number of requests served.
+
+    Prometheus exposes it with the suffix `_total`. Counters are thread-safe.
+
+    Args:
+        name: The metric name, made of letters, digits and underscores.
+        help: One sentence that describes what is counted.
+        labels: A sequence of label names, or a mapping from names to default values, such as
+            `{"shop": "berlin"}`. By default, the counter has no labels.
+        registry: The registry to add the counter to. Defaults to the process-wide one.
+
+    Raises:
+        ValueError: If a name is invalid, or a different metric is already registered under `name`.
+        TypeError: If `help` is not a string.
+
+    Example:
+        >>> logins = microos.metrics.Counter("logins", "Successful logins.", ["method"])
+        >>> logins.labels(method="password").inc()
+        >>> logins.labels("password").read()
+        1.0
+    """
 
     kind = "counter"
     _new_series = CounterSeries
 
     def inc(self, amount: float = 1.0) -> None:
-        """Add an amount. Only for counters without labels."""
+        """Increment a counter that has no labels, or has a default for each of them.
+
+        Args:
+            amount: A non-negative number to add. Defaults to 1.
+
+        Raises:
+            ValueError: If `amount` is negative, or a label has no default.
+        """
         self.labels().inc(amount)
 
 
 class Gauge(Metric[GaugeSeries]):
-    """A value that changes in both directions, such as the length of a queue."""
+    """A metric that can go up and down, such as the length of a queue.
+
+    Gauges are thread-safe. `set`, `inc` and `dec` raise `ValueError` if the gauge has a label
+    without a default; select a series with `labels` first.
+
+    Args:
+        name: The metric name, made of letters, digits and underscores. By convention it ends with
+            the unit, such as `_bytes`.
+        help: One sentence that describes what is measured.
+        labels: A sequence of label names, or a mapping from names to default values. By default,
+            the gauge has no labels.
+        registry: The registry to add the gauge to. Defaults to the process-wide one.
+
+    Raises:
+        ValueError: If a name is invalid, or a different metric is already registered under `name`.
+        TypeError: If `help` is not a string.
+
+    Example:
+        >>> carts = microos.metrics.Gauge("open_carts", "Carts that await checkout.")
+        >>> carts.set(10)
+        >>> carts.dec()
+        >>> carts.labels().read()
+        9.0
+    """
 
     kind = "gauge"
     _new_series = GaugeSeries
 
     def set(self, value: float) -> None:
-        """Replace the value. Only for gauges without labels, as are `inc` and `dec`."""
+        """Set the gauge.
+
+        Args:
+            value: The new value.
+        """
         self.labels().set(value)
 
     def inc(self, amount: float = 1.0) -> None:
-        """Add an amount."""
+        """Increment the gauge.
+
+        Args:
+            amount: The number to add. Defaults to 1.
+        """
         self.labels().inc(amount)
 
     def dec(self, amount: float = 1.0) -> None:
-        """Subtract an amount."""
+        """Decrement the gauge.
+
+        Args:
+            amount: The number to subtract. Defaults to 1.
+        """
         self.labels().dec(amount)
 
 
 class Histogram(Metric[HistogramSeries]):
-    """The distribution of durations or sizes. Its quantiles are within 0.6 % of the true ones.
+    """A metric that tracks a distribution, such as request latencies or payload sizes.
+
+    You don't have to choose buckets: quantile estimates are within 0.6% of the true value.
+    Histograms are thread-safe.
 
     Args:
-        between: The smallest and the largest bound that Prometheus sees. Between them, there is one
-            for each power of two. Default: 0.1 ms to 30 s, or 64 bytes to 1 GiB if the name ends
-            with `_bytes`.
+        name: The metric name, made of letters, digits and underscores. By convention it ends with
+            the unit, such as `_seconds` or `_bytes`.
+        help: One sentence that describes what is measured.
+        labels: A sequence of label names, or a mapping from names to default values. By default,
+            the histogram has no labels.
+        between: The `(low, high)` range that the buckets exposed to Prometheus cover, with one
+            bucket per power of two. Defaults to 0.1 ms to 30 s, or 64 bytes to 1 GiB if the name
+            ends with `_bytes`.
+        registry: The registry to add the histogram to. Defaults to the process-wide one.
+
+    Raises:
+        ValueError: If a name or `between` is invalid, or a different metric is already registered
+            under `name`.
+        TypeError: If `help` is not a string.
+
+    Example:
+        >>> latency = microos.metrics.Histogram("query_seconds", "Database query latency.")
+        >>> for seconds in (0.01, 0.02, 0.5):
+        ...     latency.observe(seconds)
+        >>> round(latency.labels().read().quantile(0.5), 3)
+        0.02
     """
 
     kind = "histogram"
@@ -323,20 +472,31 @@ class Histogram(Metric[HistogramSeries]):
         default = (64.0, 2.0**30) if name.endswith("_bytes") else (0.0001, 30.0)
         low, high = between or default
         if not 0.0 < low <= high:
-            raise ValueError(f"metric {name!r}: expected 0 < low <= high, found {between}")
+            raise ValueError(f"metric {name!r}: expected 0 < low <= high, got {between}")
         self._powers = floor(log2(low)), ceil(log2(high))
         super().__init__(name, help, labels, registry=registry)
 
     def observe(self, value: float) -> None:
-        """Count one value. Only for histograms without labels, as is `time`."""
+        """Record an observation in a histogram that has no labels, or a default for each of them.
+
+        Args:
+            value: A finite number, in the metric's unit.
+
+        Raises:
+            ValueError: If `value` is infinite or NaN, or a label has no default.
+        """
         self.labels().observe(value)
 
     def time(self) -> Timer:
-        """Return a block whose duration is counted [s]."""
+        """Return a context manager that observes the duration of its block, in seconds.
+
+        Raises:
+            ValueError: If a label has no default. Call `labels(...).time()` instead.
+        """
         return self.labels().time()
 
     def collect(self) -> Family:
-        """Return all series as they are now."""
+        """Return a snapshot of all series."""
         family = super().collect()
         family.powers = self._powers
         return family

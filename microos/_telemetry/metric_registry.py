@@ -1,4 +1,4 @@
-"""Lists the metrics of a process or of a node, and returns their present values."""
+"""The metric registry of a process or a node, and the snapshots that it produces."""
 
 from __future__ import annotations
 
@@ -13,28 +13,48 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.log_record import text_of
 
 NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
-"""The form of the names of metrics and labels."""
+"""The syntax of metric names and label names."""
 
 
 class Sample(NamedTuple):
-    """The value of one series."""
+    """The value of one time series at the time of collection.
+
+    Example:
+        >>> refunds = microos.metrics.Counter("refunds", "Refunds issued.", ["shop"])
+        >>> refunds.labels("berlin").inc()
+        >>> refunds.collect().samples
+        [Sample(labels=('berlin',), value=1.0)]
+    """
 
     labels: tuple[str, ...]
-    """Their values, in the order of the names."""
+    """The label values, in the order of `Family.label_names`."""
     value: float | Distribution
+    """A number for a counter or gauge, or a `Distribution` for a histogram."""
 
 
 class Family(msgspec.Struct, array_like=True):
-    """The values of all series of one metric."""
+    """A snapshot of one metric and all of its series, which Prometheus calls a metric family.
+
+    Example:
+        >>> workers = microos.metrics.Gauge("busy_workers", "Workers that are running a job.")
+        >>> workers.set(3)
+        >>> family = workers.collect()
+        >>> family.name, family.kind, family.samples[0].value
+        ('busy_workers', 'gauge', 3.0)
+    """
 
     name: str
+    """The metric name. For a counter, it excludes the `_total` suffix."""
     kind: str
     """`counter`, `gauge` or `histogram`."""
     help: str
+    """A description of what the metric measures."""
     label_names: tuple[str, ...]
+    """The label names, in order."""
     samples: list[Sample]
+    """One sample for each combination of label values."""
     powers: tuple[int, int] = (0, 0)
-    """The first and the last bound of the buckets that Prometheus sees, as powers of two."""
+    """For a histogram, the base-2 exponents of the lowest and highest Prometheus bucket bounds."""
 
 
 class Collector(Protocol):
@@ -49,30 +69,44 @@ Source = Callable[[], Iterable[Family]]
 
 
 class Registry:
-    """A list of metrics."""
+    """A collection of metrics that are exported together.
+
+    Most applications only need the process-wide `microos.metrics.registry`, which metrics are added
+    to by default. A separate registry is useful in tests.
+
+    Example:
+        >>> registry = microos.metrics.Registry()
+        >>> registry.set_labels(region="eu")
+        >>> microos.metrics.Counter("orders", "Orders placed.", registry=registry).inc()
+        >>> [(family.name, family.samples) for family in registry.collect()]
+        [('orders', [Sample(labels=('eu',), value=1.0)])]
+    """
 
     def __init__(self) -> None:
         self._lock = allocate_lock()
         self._metrics: dict[str, Any] = {}
         self._sources: list[Source] = []
         self._labels: dict[str, str] = {}
-        """Of all metrics."""
+        """Constant labels that are added to every metric."""
 
     def set_labels(self, **labels: object) -> None:
-        """Add labels to all metrics, such as `shop="berlin"`. Call it once, at the start.
+        """Set constant labels that are added to every metric. Call this once, at startup.
 
-        A metric that has a label of the same name keeps its own values.
+        A metric that declares a label of the same name keeps its own values.
+
+        Args:
+            labels: Label names and values, such as `region="eu"`. Values are converted to strings.
 
         Raises:
-            ValueError: A name is invalid.
+            ValueError: If a label name is invalid or is `le`, which histograms use.
         """
         for name in labels:
             if not NAME.fullmatch(name) or name == "le":
-                raise ValueError(f"a label of all metrics cannot have the name {name!r}; rename it")
+                raise ValueError(f"{name!r} is not a valid label name; rename it")
         self._labels = {name: text_of(value) for name, value in labels.items()}
 
     def _labelled(self, family: Family) -> Family:
-        """Return a metric with the labels that all metrics have."""
+        """Return `family` with the constant labels added."""
         added = {name: v for name, v in self._labels.items() if name not in family.label_names}
         if not added:
             return family
@@ -82,7 +116,7 @@ class Registry:
         return msgspec.structs.replace(family, label_names=names, samples=samples)
 
     def _add(self, metric: Collector) -> Any:
-        """List a metric. Return the one that already has its name, else itself."""
+        """Register and return `metric`, or return the metric that already has its name."""
         with self._lock:
             return self._metrics.setdefault(metric.name, metric)
 
@@ -91,18 +125,30 @@ class Registry:
         return self._metrics.get(name)
 
     def add_source(self, source: Source) -> None:
-        """Call a function for further metrics each time they are read."""
+        """Register a callback that supplies additional metrics at collection time.
+
+        Args:
+            source: A function that takes no arguments and returns an iterable of `Family` objects.
+        """
         self._sources.append(source)
 
     def remove_source(self, source: Source) -> None:
-        """Do not call it any more."""
+        """Unregister a callback.
+
+        Args:
+            source: A function that was passed to `add_source`.
+
+        Raises:
+            ValueError: If `source` is not registered.
+        """
         self._sources.remove(source)
 
     def collect(self, *, has_sources: bool = True) -> list[Family]:
-        """Return all metrics as they are now, sorted by name.
+        """Return a snapshot of all metrics, sorted by name.
 
         Args:
-            has_sources: Include those of the sources.
+            has_sources: Whether to include the metrics from `add_source` callbacks. Defaults to
+                true.
         """
         found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
         for source in list(self._sources) if has_sources else ():
@@ -111,4 +157,4 @@ class Registry:
 
 
 registry = Registry()
-"""The metrics of this process, with those of its node while it is open."""
+"""The process-wide default registry. While a node is open, it includes the node's metrics."""

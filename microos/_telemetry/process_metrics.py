@@ -1,7 +1,7 @@
-"""Metrics of the process: processor time, memory, open files, threads and garbage collection.
+"""Process metrics: CPU time, memory, file descriptors, threads and garbage collection.
 
-They have the names of prometheus_client, so existing dashboards show them. Most are read from
-/proc, and are missing on systems without it.
+The names match those of prometheus_client, so existing dashboards work unchanged. Most values come
+from /proc and are omitted on systems that lack it.
 
 Source: proc(5); https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics
 """
@@ -21,9 +21,9 @@ _PAGE, _TICKS = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 
 
 class _GcPauses:
-    """Measures garbage collections.
+    """A `gc` callback that adds up the time spent in garbage collection.
 
-    A plain number is safe here. A collection may begin while this thread changes a histogram.
+    It uses a plain float because a collection can start while this thread is updating a histogram.
     """
 
     def __init__(self) -> None:
@@ -43,12 +43,12 @@ gc.callbacks.append(_pauses)
 
 
 def cpu_time() -> float:
-    """Return the processor time that all threads have used since the start [s]."""
+    """Return the CPU time that all threads of the process have used, in seconds."""
     return time.process_time()
 
 
 def memory() -> int:
-    """Return the memory in use [bytes]. Systems without /proc give the largest so far."""
+    """Return the resident set size in bytes. Without /proc, fall back to the peak size."""
     try:
         with open("/proc/self/statm", encoding="utf-8") as file:
             return int(file.read().split()[1]) * _PAGE
@@ -58,32 +58,32 @@ def memory() -> int:
 
 @cache
 def own_version() -> str:
-    """Return the version of microos."""
-    from importlib.metadata import version  # Imported here because it takes 14 ms.
+    """Return the installed version of microos."""
+    from importlib.metadata import version  # Deferred because the import takes 14 ms.
 
     return version("microos")
 
 
 def collect() -> Iterator[Family]:
-    """Yield the present values."""
-    yield _family("process_cpu_seconds", "counter", "Processor time used.", cpu_time())
+    """Yield a snapshot of the process metrics."""
+    yield _family("process_cpu_seconds", "counter", "Total CPU time used, in seconds.", cpu_time())
     yield from _proc_families()
     for key, help in (
-        ("collections", "Garbage collections."),
-        ("collected", "Objects freed by garbage collections."),
-        ("uncollectable", "Objects that garbage collections could not free."),
+        ("collections", "Number of garbage collections."),
+        ("collected", "Objects freed by the garbage collector."),
+        ("uncollectable", "Uncollectable objects found by the garbage collector."),
     ):
         name = "python_gc_collections" if key == "collections" else f"python_gc_objects_{key}"
         samples = [Sample((str(n),), float(found[key])) for n, found in enumerate(gc.get_stats())]
         yield Family(name, "counter", help, ("generation",), samples)
-    help = "Time for which garbage collections have paused the process."
+    help = "Total time spent in garbage collection pauses, in seconds."
     yield _family("python_gc_pause_seconds", "counter", help, _pauses.seconds)
 
 
 def _proc_families() -> Iterator[Family]:
     try:
         with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
-            # The name of the program is in parentheses, and may contain spaces.
+            # The command name is in parentheses and may contain spaces.
             fields = file.read().rpartition(")")[2].split()
         open_files = len(os.listdir("/proc/self/fd"))
         booted = _boot_time()
@@ -92,18 +92,18 @@ def _proc_families() -> Iterator[Family]:
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     threads, began, size = (int(fields[number - 3]) for number in (20, 22, 23))
     for name, help, value in (
-        ("process_open_fds", "Open files and sockets.", open_files),
-        ("process_max_fds", "Most open files and sockets that are allowed.", files_max),
-        ("process_resident_memory_bytes", "Memory in use.", memory()),
-        ("process_start_time_seconds", "Start, in seconds since 1970.", booted + began / _TICKS),
-        ("process_threads", "Threads.", threads),
-        ("process_virtual_memory_bytes", "Reserved addresses.", size),
+        ("process_open_fds", "Number of open file descriptors.", open_files),
+        ("process_max_fds", "Maximum number of open file descriptors.", files_max),
+        ("process_resident_memory_bytes", "Resident memory size, in bytes.", memory()),
+        ("process_start_time_seconds", "Start time, as Unix time.", booted + began / _TICKS),
+        ("process_threads", "Number of threads.", threads),
+        ("process_virtual_memory_bytes", "Virtual memory size, in bytes.", size),
     ):
         yield _family(name, "gauge", help, value)
 
 
 def _boot_time() -> float:
-    """Return when the machine was started [s since 1970]."""
+    """Return the host's boot time, as Unix time."""
     with open("/proc/stat", "rb") as file:
         return next((float(line.split()[1]) for line in file if line.startswith(b"btime")), 0.0)
 

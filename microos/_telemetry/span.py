@@ -1,4 +1,4 @@
-"""A span that has ended, as nodes send and store it."""
+"""Finished spans, in the form in which nodes exchange and store them."""
 
 from __future__ import annotations
 
@@ -8,35 +8,61 @@ import msgspec
 
 
 class SpanEvent(msgspec.Struct, frozen=True, array_like=True):
-    """Something that happened during a span."""
+    """A timestamped annotation on a span, added with `OpenSpan.event`.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> with microos.span("payment") as span:
+        ...     span.event("card charged")
+        >>> found = await node.trace.search(text="payment")
+        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> [event.text for event in trace.spans[0].events]
+        ['card charged']
+    """
 
     time: float
-    """Wall-clock time [s]."""
+    """When the event occurred, as Unix time."""
     text: str
+    """The description of the event."""
 
 
 class Span(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One step of a request."""
+    """A finished span: one timed operation within a trace.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> with microos.span("checkout", order="o-1"):
+        ...     pass
+        >>> found = await node.trace.search(text="checkout")
+        >>> (span,) = (await node.trace.read(found.traces[0].id)).spans
+        >>> span.kind, span.name, span.fields
+        ('span', 'checkout', {'order': 'o-1'})
+    """
 
     trace: str
-    """32 hex digits, the same for all spans of a request."""
+    """The trace ID, 32 hex digits that all spans of a request share."""
     id: str
-    """16 hex digits."""
+    """The span ID, 16 hex digits."""
     kind: str
-    """`call attempt handler publish store config lock commit span`, `server` for an HTTP request,
-    or that of OpenTelemetry."""
+    """`call`, `attempt`, `handler`, `publish`, `store`, `config`, `lock`, `commit` or `span`;
+    `server`
+    for an HTTP request; or, for a span from OpenTelemetry, its span kind in lowercase.
+    """
     name: str
-    """`service.function` of a call."""
+    """The name of the operation. For a call, this is `service.function`."""
     node: str
-    """Name of the node that has recorded it."""
+    """The name of the node that recorded the span."""
     service: str
+    """The service that the span is attributed to, or an empty string if the node has none."""
     time: float
-    """When it began, by the wall clock of its node [s]."""
+    """The start time, as Unix time on the recording node's clock."""
     duration: float
-    """[s]"""
+    """The duration in seconds."""
     parent: str = ""
-    """Id of the span that it is a part of. Empty: it is the first of its trace."""
+    """The ID of the parent span, or an empty string for a root span."""
     error: str = ""
-    """Type and text of the exception that ended it."""
+    """The type and message of the exception that ended the span, or an empty string."""
     fields: dict[str, Any] = {}
+    """The span's attributes, such as the keyword arguments of `microos.span`."""
     events: list[SpanEvent] = []
+    """The events that were added to the span, oldest first."""

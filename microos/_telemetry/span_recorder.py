@@ -1,18 +1,19 @@
-"""Records spans: what a program does, how long it takes, and for which request.
+"""Records spans: the operations that make up a request, and how long each one takes.
 
     with microos.span("checkout", order=order.id) as span:
         span.event("paid")
 
     one process                                  another process
     call shop.order
-     └─ attempt ────────── id of the span ──────▶ handler shop.order
+     └─ attempt ───────────── span ID ──────────▶ handler shop.order
                                                   └─ checkout
 
-The current span is a context variable. So spans that begin in its block become its children, also
-those of tasks and threads that the block starts.
+The current span is stored in a context variable, so any span started inside its block becomes its
+child, including spans in tasks and threads that the block starts.
 
-A node keeps its newest spans in memory, and sends none. A trace is worth keeping if a span has
-failed or was slow, if it was sampled, or if the program says so. `trace/_traces.py` stores those.
+A node buffers its most recent spans in memory and doesn't send them anywhere by default. A trace is
+retained if one of its spans failed or was slow, if it was sampled, or if the application asks for
+it. `trace/_traces.py` stores the retained traces.
 """
 
 from __future__ import annotations
@@ -46,54 +47,54 @@ from microos.errors import RejectedError
 from microos.settings import TraceSettings
 
 PLAIN = {int, float, bool, type(None)}
-"""Types of fields that are kept as they are."""
+"""Field types that are stored without conversion."""
 
 SAMPLE_RANGE = 1 << 56
-"""The last seven bytes of a trace's id decide whether it is sampled."""
+"""The sampling decision is based on the last seven bytes of the trace ID."""
 
 CANCELLED = "cancelled"
-"""The error of a span that has ended without a result."""
+"""The `error` of a span that was cancelled."""
 
 OWN = "own"
-"""Kind of the spans of a node's own work, which is no request."""
+"""The span kind for a node's internal work, which isn't part of any request."""
 
 NO_REQUEST = {OWN, "commit"}
-"""A node also commits changes on its own. Spans of these kinds alone never store a trace."""
+"""Span kinds that never cause a trace to be stored. A node also commits changes of its own."""
 
 SERVER = "server"
-"""Kind of the spans of HTTP requests (`trace/_web.py`)."""
+"""The span kind for incoming HTTP requests (`trace/_web.py`)."""
 
 BURST = 10
-"""A node may keep this many traces at once, and `trace.rate` per second in the long run."""
+"""The burst size of the token bucket that limits retained traces to `trace.rate` per second."""
 
 BLOCK = 50
-"""Spans that are kept and dropped together, with an index of their traces."""
+"""Spans are buffered and evicted in blocks of this size, each indexed by trace ID."""
 
 ATTEMPTS = 256
-"""Ids reserved for each span: its own, and those of the attempts of a call."""
+"""The number of IDs reserved per span: one for itself, and the rest for a call's attempts."""
 
 _caller = Struct(">16sQB")
-"""The caller in a call: the ids of its trace and of its span, and whether the trace is sampled."""
+"""The trace context that a call carries: trace ID, parent span ID and sampled flag."""
 
 
 class LocalTrace(msgspec.Struct, eq=False, gc=False):
-    """The spans of one trace that one request has caused in this process."""
+    """The state shared by all spans that one request creates in this process."""
 
     recorder: SpanRecorder
     id: bytes
     parent: int
-    """The caller's span; 0 if the trace begins here."""
+    """The ID of the caller's span, or 0 if the trace starts here."""
     is_sampled: bool
     passed_on: Mapping[str, str]
-    """Headers of other programs (`trace_context.py`)."""
+    """The `tracestate` and `baggage` headers to propagate (`trace_context.py`)."""
     ahead: float
-    """How far the wall clock was ahead of `SpanRecorder.now` when it began [s]."""
+    """The wall clock's offset from `SpanRecorder.now` when the trace started, in seconds."""
     is_kept: bool = False
-    """Whether a span has failed, or the program wants to keep the trace."""
+    """Whether a span has failed or the application asked to retain the trace."""
 
 
 class CallAttempt(msgspec.Struct, frozen=True, gc=False):
-    """One attempt of a call. It is part of the call's span, and becomes a span when it is read."""
+    """One attempt of a call. It is stored on the call's span, and expanded when that is read."""
 
     id: int
     node: str
@@ -103,29 +104,41 @@ class CallAttempt(msgspec.Struct, frozen=True, gc=False):
 
 
 class DurationSink(Protocol):
-    """Counts the durations of spans (`_telemetry/durations.py`)."""
+    """Receives the durations of finished spans (`_telemetry/durations.py`)."""
 
     def add(self, name: str, error: str, duration: float) -> None: ...
 
 
 class OpenSpan(msgspec.Struct, eq=False, gc=False):
-    """A span that has not ended. `microos.span` returns it."""
+    """A span in progress, as returned by `microos.span`.
+
+    Use it as a context manager: it is the current span inside the block, and ends when the block
+    exits. Assign to an item to set a field.
+
+    Example:
+        >>> with microos.span("checkout", order="o-1") as span:
+        ...     span["cents"] = 995
+        ...     span.event("paid")
+        >>> span.name, span.error
+        ('checkout', '')
+    """
 
     _trace: LocalTrace
     _parent: int
     _kind: str
     name: str
+    """The name of the operation. It can be changed while the span is open."""
     _fields: Mapping[str, Any]
     _durations: DurationSink | None
     _id: int
     _began: float
     duration: float = 0.0
-    """Seconds from start to end; 0 while the span is open."""
+    """The duration in seconds, or 0 while the span is open."""
     error: str = ""
-    """The type and message of the exception that ended the span, or empty."""
+    """The type and message of the exception that ended the span, or an empty string."""
     _events: tuple[SpanEvent, ...] = ()
     _node: str = ""
-    """The node that answered, if the first attempt succeeded. It lasted as long as the call."""
+    """The node that responded, if the first attempt succeeded and thus spans the whole call."""
     _attempts: tuple[CallAttempt, ...] = ()
     """All attempts, if the first one failed or was hedged."""
     _token: Token[OpenSpan | None] | None = None
@@ -135,38 +148,44 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         return f"<OpenSpan {self.name}>"
 
     def __setitem__(self, name: str, value: Any) -> None:
-        """Set a field. Values that are no text, number or boolean are converted to text."""
+        """Set a field. Anything but a number, a boolean or None is converted to a string."""
         self._fields = {**self._fields, text_of(name): plain(value)}
 
     def event(self, text: str) -> None:
-        """Note that something has happened now."""
+        """Add an event to the span, timestamped with the current time.
+
+        A span holds at most 64 events, and ignores any further ones.
+
+        Args:
+            text: A description of the event. It is truncated to 1,000 characters.
+        """
         if len(self._events) < limits.SPAN_EVENTS_MAX:
             now = self._trace.recorder.now() + self._trace.ahead
             self._events = (*self._events, SpanEvent(now, text_of(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
-        """Keep this trace, whether or not it is slow or fails."""
+        """Store this trace even if it isn't slow, failed or sampled. `trace.rate` still applies."""
         self._trace.is_kept = True
 
     def _packed(self, attempt: int) -> bytes:
-        """Return what a request to another node says about its caller."""
+        """Return the encoded trace context for a request to another node."""
         trace = self._trace
         return _caller.pack(trace.id, self._id + attempt, trace.is_sampled)
 
     def _attempted(self, number: int, node: str, took: float, error: str) -> None:
-        """Add an attempt that has ended. If the first one succeeds, setting `node` is enough.
+        """Record a finished attempt. If the first attempt succeeds, setting `_node` is enough.
 
         Args:
-            number: From 1.
+            number: The attempt number, starting at 1.
             node: The name of the node that was called.
-            took: Its duration [s].
-            error: From `describe`, or empty.
+            took: The duration in seconds.
+            error: The result of `_describe`, or an empty string on success.
         """
         began = max(self._began, self._trace.recorder.now() - took)
         self._attempts += (CallAttempt(self._id + number, node, began, took, error),)
 
     def _end(self, error: BaseException | None = None) -> None:
-        """End the span, unless its block does."""
+        """End the span. Only call this directly if the span isn't used as a context manager."""
         trace = self._trace
         recorder = trace.recorder
         took = self.duration = recorder.now() - self._began
@@ -176,7 +195,8 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         if len(recorder.new) >= BLOCK:
             recorder.complete_block()
         if self._parent == trace.parent:
-            trace.passed_on = NOTHING  # It would stay in memory as long as the span.
+            # Don't keep the headers alive for as long as the buffered span.
+            trace.passed_on = NOTHING
             is_worth_it = trace.is_kept or took >= recorder.slow
             if (is_worth_it or trace.is_sampled) and self._kind not in NO_REQUEST:
                 recorder.keep(trace.id, is_sample=not is_worth_it)
@@ -184,11 +204,11 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             self._durations.add(self.name, self.error, took)
 
     def _describe(self, error: BaseException) -> str:
-        """Return the type and the text of an error. Keep the trace because of it."""
+        """Format an error for the span, and retain the trace if the error is a real failure."""
         error = unwrap_group(error)
         if not isinstance(error, Exception):
-            return CANCELLED  # Also by KeyboardInterrupt and SystemExit.
-        if not isinstance(error, RejectedError):  # That is the fault of its caller.
+            return CANCELLED  # This includes KeyboardInterrupt and SystemExit.
+        if not isinstance(error, RejectedError):  # A rejection is the caller's fault.
             self._trace.is_kept = True
         return f"{type(error).__name__}: {text_of(error)}"[: limits.SPAN_TEXT_MAX]
 
@@ -204,14 +224,14 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         assert self._token is not None
         try:
             _current.reset(self._token)
-        except ValueError:  # The block ends in another context, as in FastAPI's threads.
+        except ValueError:  # The block exited in a different context, as in FastAPI's thread pool.
             pass
-        self._token = None  # It refers to the outer span.
+        self._token = None  # The token would keep the parent span alive.
         self._end(error)
 
     @contextmanager
     def _as_current(self) -> Iterator[None]:
-        """Make it the current span of a block. It does not end with the block."""
+        """Make this the current span for a block, without ending it when the block exits."""
         token = _current.set(self)
         try:
             yield
@@ -220,11 +240,11 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
 
 
 class SpanRecorder:
-    """The newest spans of one node. Safe in every thread.
+    """A thread-safe buffer of one node's most recent spans.
 
     Args:
-        now: Returns the time that measures durations [s].
-        wall: Returns the wall-clock time [s].
+        now: The monotonic clock that measures durations, in seconds.
+        wall: The wall clock, as Unix time.
     """
 
     def __init__(
@@ -239,29 +259,29 @@ class SpanRecorder:
         self.synchronize()
         self._random = random
         self._ids = count(random.getrandbits(54) * ATTEMPTS, ATTEMPTS)
-        """Of the next spans. They differ within a trace, so they need not be random."""
+        """Generates span IDs. They only have to be unique within a trace, so a counter will do."""
         self._sampled_below = int(settings.sample * SAMPLE_RANGE)
         self.slow = settings.slow
         self.node = ""
-        """The name of the node."""
+        """The node's name."""
         self.service = ""
-        """The first service of the node. Spans that are no calls belong to it."""
+        """The node's first service, to which all spans except those of handlers are attributed."""
         self.new: list[OpenSpan] = []
-        """The last spans that have ended."""
+        """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK - 1)
-        """The earlier ones."""
+        """The completed blocks, oldest first."""
         self.kept: dict[str, list[Span]] = {}
-        """Traces to store, with their spans so far. `trace/_traces.py` removes them."""
+        """Retained traces and their spans so far, until `trace/_traces.py` takes them."""
         self.dropped = 0
-        """Number of traces that were worth keeping, but are too many."""
+        """The number of traces that should have been retained but exceeded the limits."""
         self._rate = settings.rate
         self._allowed = float(BURST if settings.rate else 0)
         self._counted_at = now()
 
     def synchronize(self) -> None:
-        """Read the wall clock. Call it every second, because the clock may be corrected."""
+        """Update the wall clock offset. Call this every second, since the clock may be adjusted."""
         self.ahead = self._wall() - self.now()
-        """How far the wall clock is ahead of `now` [s]."""
+        """The wall clock's offset from `now`, in seconds."""
 
     def span(
         self,
@@ -270,7 +290,7 @@ class SpanRecorder:
         fields: Mapping[str, Any] = NOTHING,
         durations: DurationSink | None = None,
     ) -> OpenSpan:
-        """Begin a span within the current one, or a new trace."""
+        """Start a child of the current span, or a new trace if there is no current span."""
         outer, id, now = _current.get(), next(self._ids), self.now()
         other = None if joined is None else joined.parent()
         if outer is None:
@@ -289,13 +309,13 @@ class SpanRecorder:
         fields: Mapping[str, Any] = NOTHING,
         durations: DurationSink | None = None,
     ) -> OpenSpan:
-        """Begin a span for a request of another process, or a new trace if it has no parent."""
+        """Start a span for an incoming request, in a new trace if it has no parent."""
         id, now = next(self._ids), self.now()
         trace = self._trace(parent)
         return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
 
     def _trace(self, parent: RemoteParent | None) -> LocalTrace:
-        """Continue the trace of a parent, or begin a new one."""
+        """Continue the parent's trace, or start a new one."""
         if parent is None:
             number = self._random.getrandbits(128)
             is_sampled = number % SAMPLE_RANGE < self._sampled_below
@@ -307,11 +327,11 @@ class SpanRecorder:
     def handler(
         self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
     ) -> OpenSpan:
-        """Begin the span of a handler.
+        """Start the span for an RPC handler.
 
         Args:
-            caller: `OpenSpan._packed` of the caller.
-            metadata: Of the call.
+            caller: The caller's trace context, from `OpenSpan._packed`.
+            metadata: The call's metadata, which may contain headers to propagate.
         """
         if len(caller) != _caller.size:
             return self.received("handler", name, None, durations=durations)
@@ -323,24 +343,24 @@ class SpanRecorder:
         return OpenSpan(trace, parent, "handler", name, NOTHING, durations, number, now)
 
     def complete_block(self) -> None:
-        """Begin a new block of spans. Drop the oldest block if there are too many."""
+        """Start a new block of spans, evicting the oldest block if the buffer is full."""
         new, self.new = self.new, []
         self._blocks.append(_block(new))
 
     @property
     def spans(self) -> list[OpenSpan]:
-        """Those that have ended, the oldest first."""
+        """All buffered spans, oldest first."""
         return [span for _, spans in self._all_blocks() for span in spans]
 
     def _all_blocks(self) -> list[Block]:
         return [*self._blocks, _block(self.new)]
 
     def keep(self, trace: bytes, *, is_sample: bool = False) -> None:
-        """Let a trace be stored, unless there are too many.
+        """Queue a trace for storage, subject to the rate limit.
 
         Args:
-            is_sample: It has neither failed nor was it slow. Such traces never use the second half
-                of the allowance.
+            is_sample: Whether the trace was merely sampled. Half of the burst is reserved for
+                failed and slow traces.
         """
         now, id = self.now(), trace.hex()
         self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
@@ -350,11 +370,11 @@ class SpanRecorder:
             self.dropped += id not in self.kept
             return
         self._allowed -= 1.0
-        # A busy node may soon replace them by newer ones.
+        # Copy the spans now, because a busy node may evict them soon.
         self.kept[id] = self.read([id])
 
     def read(self, traces: Collection[str]) -> list[Span]:
-        """Return the spans of some traces. If there are too many, return the most important."""
+        """Return the spans of `traces`. Over the limit, failed and root spans take priority."""
         ids = {bytes.fromhex(trace): None for trace in traces}
         found = [
             span
@@ -368,10 +388,10 @@ class SpanRecorder:
         return [ended for span in found[: limits.TRACE_SPANS_MAX] for ended in self._ended(span)]
 
     def close(self) -> None:
-        """Delete all spans, when the node has ended.
+        """Discard all spans once the node has stopped.
 
-        They refer to this recorder. The garbage collector ignores them (`gc=False`), because its
-        work for thousands of spans would slow down every call.
+        Spans form a reference cycle with this recorder, and the garbage collector doesn't track
+        them (`gc=False`) because traversing thousands of spans would slow down every call.
         """
         self.new = []
         self._blocks.clear()
@@ -384,9 +404,10 @@ class SpanRecorder:
                 spans.remove(span)
 
     def first_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
-        """Return the newest spans with which a request has begun, the newest first.
+        """Return the most recent root spans of requests, newest first.
 
-        An HTTP request may belong to the trace of a program that records it elsewhere.
+        The span of an HTTP request also counts as a root if it has a remote parent, because the
+        client may record its part of the trace elsewhere.
         """
         found: list[Span] = []
         for span in reversed(self.spans):
@@ -400,13 +421,13 @@ class SpanRecorder:
         return found
 
     def last_within(self, outer: OpenSpan) -> OpenSpan | None:
-        """Return the span that has ended last of those that began directly within another one."""
+        """Return the direct child of `outer` that finished most recently."""
         blocks = reversed(self._all_blocks())
         spans = (span for _, spans in blocks for span in reversed(spans))
         return next((span for span in spans if span._parent == outer._id), None)
 
     def _ended(self, span: OpenSpan) -> Iterator[Span]:
-        """Yield a span, and its attempts."""
+        """Yield the finished form of a span, followed by one span for each of its attempts."""
         trace = span._trace
         service = self.service
         if span._kind == "handler":
@@ -448,7 +469,7 @@ class SpanRecorder:
 
 
 Block = tuple[set[bytes], list[OpenSpan]]
-"""The ids of some traces, and their spans. Without the ids, a search would read every span."""
+"""A set of trace IDs and their spans. The set lets a lookup skip most blocks."""
 
 
 def _block(spans: list[OpenSpan]) -> Block:
@@ -456,13 +477,13 @@ def _block(spans: list[OpenSpan]) -> Block:
 
 
 class ExternalTracer(Protocol):
-    """Another recorder of spans in this process (`trace/_otel.py`)."""
+    """Another tracing library in this process (`trace/_otel.py`)."""
 
     def parent(self) -> RemoteParent | None:
         """Return its current span."""
 
     def enter(self, span: OpenSpan) -> object:
-        """Make our span its current one. The result is passed to `leave`."""
+        """Make `span` its current span, and return a token to pass to `leave`."""
 
     def leave(self, token: Any) -> None: ...
 
@@ -472,22 +493,28 @@ _current: ContextVar[OpenSpan | None] = ContextVar("microos_span", default=None)
 joined: ExternalTracer | None = None
 
 recorders: list[SpanRecorder] = []
-"""Those of the open nodes of this process. The first one records what belongs to no node."""
+"""The recorders of all open nodes. The first also gets the spans that belong to no node."""
 
 _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSettings())
 
 
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:
-    """Return a span of this program. It lasts as long as its block.
+    """Create a span that measures a `with` block.
 
-        with microos.span("checkout", order=order.id) as span: ...
-
-    Without an open node, nothing is recorded.
+    The span is a child of the current span, or starts a new trace if there is none. It can't be
+    read back unless a node is open.
 
     Args:
-        name: The same for all requests of a kind, such as `checkout`.
-        parent: Headers of an HTTP request. The span belongs to the trace of its caller.
-        fields: What distinguishes this request, such as its order.
+        name: The name of the operation, such as `checkout`. Use the same name for all requests of a
+            kind, and put the details into `fields`.
+        parent: The headers of an incoming HTTP request, to continue the client's trace instead of
+            the current one. Defaults to None.
+        fields: Attributes of this particular request, such as an order ID. Anything but a number, a
+            boolean or None is converted to a string.
+
+    Example:
+        >>> with microos.span("checkout", order="o-1") as span:
+        ...     span.event("paid")
     """
     found = {text_of(key): plain(value) for key, value in fields.items()} if fields else NOTHING
     name = text_of(name)[: limits.SPAN_NAME_LENGTH]
@@ -504,12 +531,12 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
 
 @contextmanager
 def own_work() -> Iterator[None]:
-    """Keep the spans of a block out of the list of traces.
+    """Hide the spans created in a block from trace searches.
 
-    The web console reads all the time. Its requests would displace those of the program.
+    The web console polls continuously, and its requests would crowd out the application's.
     """
     outer = _current.get()
-    if outer is not None:  # The program records its HTTP requests.
+    if outer is not None:  # The application traces its HTTP requests.
         outer._kind = OWN
         yield
         return
@@ -519,19 +546,25 @@ def own_work() -> Iterator[None]:
 
 
 def is_in_trace() -> bool:
-    """Return whether the next span may belong to a trace that has begun."""
+    """Return whether a new span might join an existing trace."""
     return _current.get() is not None or joined is not None
 
 
 def current_span() -> OpenSpan | None:
-    """Return the span whose block runs here."""
+    """Return the current span, or None outside of any span."""
     return _current.get()
 
 
 def headers() -> dict[str, str]:
-    """Return the headers that continue this trace in another program, for an HTTP request.
+    """Return the W3C Trace Context headers that propagate the current trace over HTTP.
 
-    httpx.post(url, headers=microos.trace.headers())
+    Pass them with an outgoing request, as in `httpx.post(url, headers=microos.trace.headers())`.
+    Outside of a span, the result is empty.
+
+    Example:
+        >>> with microos.span("checkout"):
+        ...     microos.trace.headers()
+        {'traceparent': '00-...'}
     """
     current = _current.get()
     if current is None:
@@ -542,7 +575,7 @@ def headers() -> dict[str, str]:
 
 
 def plain(value: Any) -> Any:
-    """Return a value that does not change and that every format can carry."""
+    """Convert a field value to an immutable type that every export format supports."""
     if type(value) in PLAIN and not (type(value) is int and abs(value) >= 1 << 63):
         return value
     return text_of(value)[: limits.SPAN_TEXT_MAX]

@@ -1,10 +1,10 @@
-"""Reads and writes the headers that connect the spans of different processes.
+"""Parses and formats the headers that propagate trace context between processes.
 
-    traceparent: 00-<id of the trace, 32 digits>-<id of the caller's span, 16 digits>-<flags>
+    traceparent: 00-<trace ID, 32 hex digits>-<parent span ID, 16 hex digits>-<flags>
 
-`tracestate` and `baggage` belong to other programs and are passed on as they are. If there is no
-`traceparent`, the headers of Zipkin (B3) are read. Invalid headers are ignored: the request then
-begins a new trace.
+`tracestate` and `baggage` belong to other systems and are propagated unchanged. Without a
+`traceparent`, Zipkin's B3 headers are used instead. Invalid headers are ignored, so the request
+starts a new trace.
 
 Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 """
@@ -19,11 +19,11 @@ import msgspec
 from microos._base import limits
 
 SAMPLED = 1
-"""Flag: the caller keeps this trace."""
+"""The trace flag that indicates that the caller sampled this trace."""
 
 STATE_ENTRIES_MAX = 32
 
-# Most programs never read such a header, so `re` compiles these at their first use, and keeps them.
+# Most applications never parse these headers, so let `re` compile and cache them on first use.
 PARENT = r"(?s)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 ENTRY = (
     r"([a-z0-9][a-z0-9_\-*/]{0,255}|[a-z0-9][a-z0-9_\-*/]{0,240}@[a-z][a-z0-9_\-*/]{0,13})"
@@ -35,21 +35,21 @@ NOTHING: Mapping[str, str] = {}
 
 
 class RemoteParent(msgspec.Struct, frozen=True):
-    """The span of another process that a request follows from."""
+    """The span in another process that caused a request."""
 
     trace: bytes
-    """The id of its trace."""
+    """The trace ID."""
     span: int
     is_sampled: bool
     passed_on: Mapping[str, str] = NOTHING
-    """Headers that go to all further processes."""
+    """Headers to propagate downstream."""
 
 
 def parent_of(headers: Mapping[str, str]) -> RemoteParent | None:
-    """Return the parent in the headers of a request, or None.
+    """Extract the parent span from request headers, or return None if they have no valid one.
 
     Args:
-        headers: With names in lower case. Repeated headers are joined by commas.
+        headers: Names must be lowercase, and repeated headers joined with commas.
     """
     text = headers.get("traceparent")
     if text is None:
@@ -65,7 +65,7 @@ def parent_of(headers: Mapping[str, str]) -> RemoteParent | None:
 
 
 def passed_on(headers: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the headers of other programs that go to all further processes."""
+    """Return the `tracestate` and `baggage` headers to propagate downstream."""
     found = {
         "tracestate": _valid_state(headers.get("tracestate", "")),
         "baggage": headers.get("baggage", ""),
@@ -77,7 +77,7 @@ def passed_on(headers: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def _valid_state(text: str) -> str:
-    """Return a `tracestate` without spaces between its entries. It is empty if one is invalid."""
+    """Normalize a `tracestate` header, or return an empty string if any entry is invalid."""
     entries = [entry for part in text.split(",") if (entry := part.strip(" \t"))]
     names = {entry.partition("=")[0] for entry in entries}
     is_valid = len(names) == len(entries) <= STATE_ENTRIES_MAX
@@ -99,5 +99,5 @@ def _b3_parent(headers: Mapping[str, str]) -> RemoteParent | None:
 
 
 def header_of(trace: bytes, span: int, *, is_sampled: bool) -> str:
-    """Return the `traceparent` for a request that a span makes."""
+    """Format the `traceparent` header for an outgoing request."""
     return f"00-{trace.hex()}-{span:016x}-{'01' if is_sampled else '00'}"

@@ -1,11 +1,11 @@
-"""Log lines with fields, through the `logging` module of Python.
+"""Structured logging on top of Python's `logging` module.
 
     from microos import log
 
     logger = log.get(__name__)
     logger.info("order placed", order="o-1", total=995)
 
-`log.setup()` writes them for people to standard error, or as ECS JSON to a file.
+`log.setup()` sends human-readable output to standard error and, optionally, ECS JSON to a file.
 """
 
 from typing import TYPE_CHECKING

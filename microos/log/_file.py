@@ -1,8 +1,8 @@
-"""A log file that rotates by size and by age, and that only one process writes to.
+"""A log file that rotates by size and age, and has a single writer process.
 
-`logging.handlers` renames the backups and reopens a file that logrotate has moved. It doesn't
-support several processes, so the first process locks the file and each other one adds its process
-id to the name.
+`logging.handlers` takes care of renaming the backups and of reopening a file that logrotate has
+moved. It doesn't support multiple processes, so the first process locks the file and the others add
+their process ID to the name.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ DAY = 86_400.0
 BACKUP_COUNT = 7
 
 WATCH_INTERVAL = 1.0
-"""Seconds between checks whether another process has moved or deleted the file."""
+"""Seconds between checks for whether another process has moved or deleted the file."""
 
 
 class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
-    """A destination for formatted lines. It opens the file when the first one arrives.
+    """A destination for formatted lines, which opens its file lazily.
 
-    It has `write` in place of `emit`, which would format each record twice, swallow errors, and
+    It provides `write` instead of `emit`, which would format each record twice, swallow errors, and
     leave half a line behind when the disk fills up.
     """
 

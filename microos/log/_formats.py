@@ -1,11 +1,11 @@
-"""Two formats of a log record: a line for people, and ECS JSON for Elasticsearch.
+"""Log formatters: human-readable text, and ECS JSON for Elasticsearch.
 
     12:00:00.123 info    shop: order placed order=o-1 total=995
     {"@timestamp":"2026-01-02T12:00:00.123Z","log.level":"info","message":"order placed",...}
 
-Both also accept records of `logging` itself and of structlog.
+Both also handle plain `logging` records and those from structlog.
 
-Source: Elastic Common Schema 1.6, as the library ecs-logging writes it.
+Source: Elastic Common Schema 1.6, as written by the ecs-logging library.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from microos._telemetry.span_recorder import current_span
 from microos.log._logger import StructuredMessage, inserted, level_number
 
 NODE = "microos"
-"""The logger of nodes."""
+"""The name of the logger that nodes use."""
 
 TEXT_MAX = 1024
-"""The text of a value without a JSON form is cut at this length [characters]."""
+"""Values that can't be serialized as JSON are truncated to this many characters."""
 
 COLORS = {"debug": "2", "warning": "33", "error": "31", "critical": "1;31"}
 """ANSI colors by level."""
 
 IMMUTABLE = {str, int, float, bool, type(None)}
-"""Types whose values are immutable."""
+"""Field types that can be queued without copying."""
 
 PLAIN = {float, bool, type(None)}
-"""Types of values that always have a JSON form."""
+"""Field types that can always be serialized as JSON."""
 
 
 SPAN = "microos_span"
-"""Attribute of a record: the ids of the trace and of the span in which it was written."""
+"""The record attribute that holds the IDs of the trace and span in which it was logged."""
 
 IDENTITY = "microos_identity"
-"""Attribute of a node's record: `identity` when it was logged, so that all outputs agree."""
+"""The record attribute that holds a snapshot of `identity`, so that all outputs agree on it."""
 
 USUAL = {
     *vars(logging.makeLogRecord({})),
@@ -54,24 +54,24 @@ USUAL = {
     SPAN,
     IDENTITY,
 }
-"""Attributes of every record. Others were passed as `extra`."""
+"""The standard record attributes. Any others were passed in `extra`."""
 
 
 def add_ids(record: logging.LogRecord) -> None:
-    """Note the current span in a record that is written now."""
+    """Attach the IDs of the current trace and span to a record."""
     span = current_span()
     if span is not None:
         record.__dict__[SPAN] = span._trace.id, span._id
 
 
 def ids_of(record: logging.LogRecord) -> tuple[str, str]:
-    """Return the ids of the trace and of the span in which a record was written, or empty texts."""
+    """Return a record's trace ID and span ID, or empty strings if it has none."""
     found = record.__dict__.get(SPAN)
     return (found[0].hex(), f"{found[1]:016x}") if found else ("", "")
 
 
 def event_of(record: logging.LogRecord) -> StructuredMessage:
-    """Return the text and the fields of a record."""
+    """Return a record's message and fields."""
     message: Any = record.msg
     if isinstance(message, StructuredMessage):
         return message
@@ -85,7 +85,7 @@ def event_of(record: logging.LogRecord) -> StructuredMessage:
 
 
 def record_of_node(found: LogRecord) -> logging.LogRecord:
-    """Return a line of a node as a record of `logging`."""
+    """Convert a node's log entry to a `logging` record."""
     fields = dict(found.fields)
     traceback = fields.pop("traceback", None)
     message: Any = StructuredMessage(found.event, fields)
@@ -95,7 +95,7 @@ def record_of_node(found: LogRecord) -> logging.LogRecord:
 
 
 def immutable(record: logging.LogRecord) -> logging.LogRecord:
-    """Return a record whose values the program cannot change before they are written."""
+    """Snapshot a record, so that the application can't mutate its values while it is queued."""
     message: Any = record.msg
     if type(message) is StructuredMessage:
         for value in message.fields.values():
@@ -105,7 +105,7 @@ def immutable(record: logging.LogRecord) -> logging.LogRecord:
             return record
     event = event_of(record)
     fields = {key: _frozen(value) for key, value in event.fields.items()}
-    # The module `copy` does not work while Python ends.
+    # The `copy` module doesn't work during interpreter shutdown.
     copied = object.__new__(logging.LogRecord)
     copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
@@ -116,15 +116,15 @@ def _frozen(value: Any) -> Any:
         return value
     try:
         return msgspec.to_builtins(value)
-    except Exception:  # Classes of the user raise what they like.
+    except Exception:  # User-defined types can raise anything.
         return text_of(value)
 
 
 class ConsoleFormatter(logging.Formatter):
-    """Formats a record for a terminal.
+    """Formats records for a terminal.
 
     Args:
-        has_colors: Whether the terminal shows colors.
+        has_colors: Whether to color the level with ANSI escape codes.
         has_date: Whether lines start with the UTC date and time instead of the local time of day.
     """
 
@@ -148,10 +148,10 @@ class ConsoleFormatter(logging.Formatter):
 
 
 class EcsFormatter(logging.Formatter):
-    """Formats a record as one JSON object.
+    """Formats each record as a single-line JSON object.
 
     Args:
-        fields: Added to each line. They override the names of the service and the node.
+        fields: Constant fields to add to each line. They override the service and node names.
     """
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
@@ -159,10 +159,10 @@ class EcsFormatter(logging.Formatter):
         self._fields = {"ecs.version": "1.6.0", **{k: _plain(v) for k, v in fields.items()}}
         self._second = 0
         self._time = ""
-        """The text of that second."""
+        """The formatted timestamp of `_second`, cached between records."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line."""
+        """Return the record as ECS JSON."""
         event = event_of(record)
         second = int(record.created)
         if second != self._second:
@@ -177,9 +177,9 @@ class EcsFormatter(logging.Formatter):
             "process.pid": record.process,
             "log.logger": record.name,
         }
-        if record.process is None:  # Lines that were read from other nodes have no process id.
+        if record.process is None:  # Lines fetched from other nodes have no process ID.
             del line["process.pid"]
-        if record.lineno:  # Lines of a node have none.
+        if record.lineno:  # A node's own events have no source location.
             line["log.origin.file.name"] = record.filename
             line["log.origin.file.line"] = record.lineno
             line["log.origin.function"] = record.funcName
@@ -204,7 +204,7 @@ _formatter = logging.Formatter()
 
 
 def traces_of(record: logging.LogRecord) -> list[str]:
-    """Return the traceback and the stack of a record, if it has them."""
+    """Return a record's formatted traceback and stack, if it has them."""
     traces = []
     if record.exc_info and record.exc_info[0] is not None:
         traces.append(_formatter.formatException(record.exc_info))
@@ -226,7 +226,7 @@ def _encoded(line: dict[str, Any]) -> str:
 
 
 def _plain(value: Any) -> Any:
-    """Return a value as ECS labels have it: a text, a number or a boolean. It never raises."""
+    """Convert a value to an ECS label (a string, number or boolean), without ever raising."""
     if type(value) is str and value.isascii():
         return value
     if isinstance(value, int):
@@ -235,5 +235,5 @@ def _plain(value: Any) -> Any:
         return text_of(value)
     try:
         return msgspec.json.encode(value).decode()
-    except Exception:  # Classes of the user raise what they like.
+    except Exception:  # User-defined types can raise anything.
         return text_of(value)[:TEXT_MAX]

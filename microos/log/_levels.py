@@ -1,6 +1,6 @@
-"""Levels of loggers that are set for the whole cluster, for a time.
+"""Temporary, cluster-wide overrides of logger levels.
 
-The config has them, so a node that starts later uses them, too.
+The overrides are stored in the config, so nodes that start later pick them up as well.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ DOCUMENT, NAMESPACE = "log-levels", "microos"
 
 
 class LevelRule(msgspec.Struct, frozen=True):
-    """The level of one logger."""
+    """A level override for one logger."""
 
     level: str
     until: float = inf
-    """Wall-clock time [s]."""
+    """When the override expires, as Unix time."""
 
 
 Rules = dict[str, LevelRule]
-"""By name of the logger."""
+"""Overrides, keyed by logger name."""
 
 
 _replaced: dict[str, int] = {}
-"""The levels that the loggers of this process had before, by name."""
+"""The original levels of the overridden loggers, keyed by logger name."""
 
 _running: list[LevelOverrides] = []
-"""Those of all nodes of this process."""
+"""One instance for each open node in this process."""
 
 
 class LevelOverrides:
-    """Applies the rules in this process."""
+    """Applies the cluster's level overrides to the loggers of this process."""
 
     def __init__(self, config: Config, clock: Clock) -> None:
         self._config = config
         self._clock = clock
 
     async def set(self, logger: str, level: str, seconds: float, timeout: float) -> None:
-        """Set the level of a logger in all processes. An empty level removes the rule."""
+        """Override a logger's level in all processes. An empty level removes the override."""
         rule = LevelRule(level, self._clock.wall() + seconds)
 
         def change(rules: Rules) -> Rules:
@@ -57,7 +57,7 @@ class LevelOverrides:
         await value.update(change, timeout=timeout)
 
     async def run(self) -> None:
-        """Apply the rules of the cluster and end them in time, until cancelled."""
+        """Watch the overrides, applying and expiring them, until cancelled."""
         rules: Rules = {}
         _running.append(self)
         try:
@@ -78,7 +78,7 @@ class LevelOverrides:
 
 
 def _apply(levels: Mapping[str, str]) -> None:
-    """Set these levels, and restore those of all other loggers."""
+    """Apply `levels`, and restore the original level of loggers that are no longer overridden."""
     for name in _replaced.keys() - levels.keys():
         logging.getLogger(name).setLevel(_replaced.pop(name))
     for name, level in levels.items():
@@ -88,7 +88,7 @@ def _apply(levels: Mapping[str, str]) -> None:
 
 
 def _rules_of(value: Any) -> Rules:
-    """Return the rules in a config value. Others than this module may have written it."""
+    """Parse a config value, ignoring invalid content, since it can also be edited directly."""
     try:
         rules = msgspec.convert(value or {}, dict[str, LevelRule])
     except msgspec.ValidationError:

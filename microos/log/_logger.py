@@ -1,4 +1,4 @@
-"""Loggers that take fields.
+"""Structured loggers, which attach key-value fields to each message.
 
     logger = log.get(__name__).bind(shop="berlin")
     with log.context(request="r-17"):
@@ -6,10 +6,10 @@
 
     order placed request=r-17 shop=berlin order=o-1
 
-Each line is an ordinary record of `logging`, so all its handlers, levels and filters work.
+Each message is an ordinary `logging` record, so handlers, levels and filters work as usual.
 
-A place in the program that writes very many lines is limited by a token bucket. The next line of
-that place says how many were left out: `suppressed=4200`.
+Every call site is rate-limited by a token bucket. After messages have been dropped, the next one
+from that call site reports how many, as in `suppressed=4200`.
 """
 
 from __future__ import annotations
@@ -34,23 +34,25 @@ ExceptionInfo = (
 )
 
 RATE = 100.0
-"""Lines of one place, unless `setup` changes it [1/s]."""
+"""The default rate limit per call site, in messages per second."""
 
 BURST = 200
-"""Lines of one place that may come at once."""
+"""The number of messages that a call site may log in a burst."""
 
 PLACES_MAX = 10_000
-"""Places that are remembered. Only generated code has more."""
+"""The number of call sites to track. Only generated code has more."""
 
 EXIT_TIMEOUT = 3.0
-"""Longest wait for the outputs when `fatal` ends the process [s]."""
+"""Seconds that `fatal` waits for the handlers to flush before it exits."""
 
 _context: ContextVar[tuple[dict[str, Any], ...]] = ContextVar("microos_log_fields", default=())
-"""The fields of the enclosing `context` blocks, outermost first. A block's end empties its own."""
+"""The fields of the enclosing `context` blocks, outermost first. Each block clears its dict on
+exit.
+"""
 
 
 class StructuredMessage:
-    """The message of a record: a text and its fields."""
+    """The `msg` of a structured record: a message and its fields."""
 
     __slots__ = ("fields", "text")
 
@@ -67,7 +69,7 @@ class StructuredMessage:
 
 
 def level_number(level: str) -> int:
-    """Return the number of a level name in any case, or raise `ValueError`."""
+    """Return the number for a case-insensitive level name, or raise `ValueError`."""
     number = logging.getLevelNamesMapping().get(str(level).upper())
     if number is None:
         raise ValueError(f"unknown level {level!r}; use debug, info, warning or error")
@@ -75,7 +77,7 @@ def level_number(level: str) -> int:
 
 
 def inserted(text: object, arguments: Any) -> str:
-    """Return a text with its arguments inserted by `%`. It never raises."""
+    """Return `text % arguments`, or a description of the problem if formatting fails."""
     try:
         return f"{str(text) % arguments}"
     except Exception as error:
@@ -83,7 +85,7 @@ def inserted(text: object, arguments: Any) -> str:
 
 
 class CallSite:
-    """A place in the program that writes lines."""
+    """The source location of a logging call, and its rate limiter state."""
 
     __slots__ = ("file", "full_at", "function", "line", "module", "path", "suppressed")
 
@@ -94,25 +96,25 @@ class CallSite:
         self.line = frame.f_lineno
         self.function = frame.f_code.co_name
         self.full_at = -inf
-        """When it may write a whole burst again [s]."""
+        """The monotonic time at which the token bucket will be full again."""
         self.suppressed = 0
-        """Lines that were left out since the last one."""
+        """The number of messages dropped since the last one that was logged."""
 
 
 _places: dict[tuple[str, int], CallSite] = {}
-"""By file and line."""
+"""Call sites, keyed by file name and line number."""
 
 _interval = 1.0 / RATE
 
 
 def set_rate(rate: float) -> None:
-    """Set how many lines one place may write [1/s]."""
+    """Set the rate limit per call site, in messages per second."""
     global _interval
     _interval = 1.0 / rate
 
 
 def _place_of(frame: FrameType) -> CallSite | None:
-    """Return the place that writes a line, or None if it has written too many."""
+    """Return the call site for `frame`, or None if it has exceeded its rate limit."""
     key = frame.f_code.co_filename, frame.f_lineno
     place = _places.get(key)
     if place is None:
@@ -120,8 +122,8 @@ def _place_of(frame: FrameType) -> CallSite | None:
             _places.clear()
         place = _places[key] = CallSite(frame)
     now = monotonic()
-    # A token bucket needs a single number: the time when it is full (generic cell rate algorithm).
-    # Half a line covers rounding errors.
+    # This is the generic cell rate algorithm, which represents a token bucket by the time at which
+    # it is full. The half token allows for rounding errors.
     if place.full_at < now:
         place.full_at = now
     elif place.full_at > now + (BURST - 0.5) * _interval:
@@ -132,7 +134,7 @@ def _place_of(frame: FrameType) -> CallSite | None:
 
 
 class FastLogRecord(logging.LogRecord):
-    """A record of `logging` with its usual attributes, made in a third of the usual time."""
+    """A `logging` record with the standard attributes that takes a third of the time to create."""
 
     def __init__(
         self,
@@ -168,7 +170,7 @@ class FastLogRecord(logging.LogRecord):
 
 _began = time()
 _process = os.getpid()
-"""The system call would take a tenth of the time of a line."""
+"""The cached process ID. The system call would account for a tenth of the cost of logging."""
 
 
 def _continue_in_child() -> None:
@@ -180,10 +182,18 @@ os.register_at_fork(after_in_child=_continue_in_child)
 
 
 class Logger:
-    """Writes lines with fields.
+    """A structured logger, as returned by `microos.log.get`.
 
-    Fields of a call override those of the logger, which override those of the context. Arguments
-    after the text are inserted into it, as in `logging`. `exc_info` adds a traceback, too.
+    Keyword arguments become the fields of the record. They override the fields bound to the logger,
+    which in turn override those from `microos.log.context`. As in `logging`, positional arguments
+    are merged into the message with `%`, and `exc_info` adds a traceback.
+
+    Each call site is rate-limited; see `rate_max` in `microos.log.setup`.
+
+    Example:
+        >>> logger = microos.log.get("shop").bind(region="eu")
+        >>> logger.info("order placed", order="o-1", total=995)
+        >>> logger.debug("%d items left", 3)
     """
 
     __slots__ = ("_fields", "_logger")
@@ -193,45 +203,91 @@ class Logger:
         self._fields = fields
 
     def bind(self, **fields: Any) -> Logger:
-        """Return a logger that adds these fields to each line."""
+        """Return a new logger that adds fields to every record. This logger is unchanged.
+
+        Args:
+            fields: The fields to add.
+        """
         return Logger(self._logger, {**self._fields, **fields})
 
     def debug(self, text: str, /, *arguments: Any, **fields: Any) -> None:
-        """Write a line of the level `debug`."""
+        """Log a message at level `debug`.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            fields: Fields to attach to the record.
+        """
         if self._logger.isEnabledFor(logging.DEBUG):
             self._write(logging.DEBUG, text, arguments, fields)
 
     def info(self, text: str, /, *arguments: Any, **fields: Any) -> None:
-        """Write a line of the level `info`."""
+        """Log a message at level `info`.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            fields: Fields to attach to the record.
+        """
         if self._logger.isEnabledFor(logging.INFO):
             self._write(logging.INFO, text, arguments, fields)
 
     def warning(self, text: str, /, *arguments: Any, **fields: Any) -> None:
-        """Write a line of the level `warning`."""
+        """Log a message at level `warning`.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            fields: Fields to attach to the record.
+        """
         if self._logger.isEnabledFor(logging.WARNING):
             self._write(logging.WARNING, text, arguments, fields)
 
     def error(self, text: str, /, *arguments: Any, **fields: Any) -> None:
-        """Write a line of the level `error`."""
+        """Log a message at level `error`.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            fields: Fields to attach to the record.
+        """
         if self._logger.isEnabledFor(logging.ERROR):
             self._write(logging.ERROR, text, arguments, fields)
 
     def critical(self, text: str, /, *arguments: Any, **fields: Any) -> None:
-        """Write a line of the level `critical`."""
+        """Log a message at level `critical`.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            fields: Fields to attach to the record.
+        """
         if self._logger.isEnabledFor(logging.CRITICAL):
             self._write(logging.CRITICAL, text, arguments, fields)
 
     def exception(self, text: str, /, *arguments: Any, **fields: Any) -> None:
-        """Write a line of the level `error`, with the traceback of the current exception."""
+        """Log a message at level `error`, with the traceback of the exception being handled.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            fields: Fields to attach to the record.
+        """
         if self._logger.isEnabledFor(logging.ERROR):
             self._write(logging.ERROR, text, arguments, {"exc_info": True, **fields})
 
     def fatal(self, text: str, /, *arguments: Any, exit_code: int = 1, **fields: Any) -> NoReturn:
-        """Write a line of the level `critical`, and end the process with an exit code.
+        """Log a message at level `critical`, flush the log, and terminate the process.
 
-        All outputs of `logging` are written before. It works in every thread and task, because it
-        ends the process as `os._exit` does: no `finally` and no `atexit` runs, and the other nodes
-        see a crash. To write a line and continue, use `critical`.
+        This works from any thread or task because it exits with `os._exit`. As a result, `finally`
+        clauses and `atexit` handlers don't run, and other nodes see a crash. Flushing is limited to
+        three seconds. To log a message and carry on, use `critical`.
+
+        Args:
+            text: The message, optionally with `%` placeholders.
+            arguments: Values for the placeholders.
+            exit_code: The exit status of the process. Defaults to 1.
+            fields: Fields to attach to the record.
         """
         try:
             if self._logger.isEnabledFor(logging.CRITICAL):
@@ -257,7 +313,7 @@ class Logger:
             error = sys.exc_info()
         if arguments:
             text = inserted(text, arguments)
-        elif type(text) is not str:  # Such as an exception.
+        elif type(text) is not str:  # For example, an exception.
             text = text_of(text)
         inherited: dict[str, Any] = {}
         for block in _context.get():
@@ -267,36 +323,49 @@ class Logger:
         record: logging.LogRecord
         if make is logging.LogRecord:
             record = FastLogRecord(name, level, place, event, error or None)
-        else:  # Some libraries add attributes, such as OpenTelemetry.
+        else:  # Libraries such as OpenTelemetry install a factory that adds attributes.
             record = make(name, level, place.path, place.line, event, (), error, place.function)
         self._logger.handle(record)
 
 
 def _write_outputs() -> None:
-    """Write and close all outputs of `logging`, then those of Python."""
+    """Flush and close all `logging` handlers, then flush the standard streams."""
     logging.shutdown()
-    # After `dictConfig`, `shutdown` no longer knows the handlers that were created before it.
+    # After `dictConfig`, `shutdown` skips the handlers that were created before it.
     for output in (sys.stdout, sys.stderr, *logging.getLogger().handlers):
-        with suppress(Exception):  # It may be closed, or replaced by any object.
+        with suppress(Exception):  # It may be closed, or have been replaced by an arbitrary object.
             output.flush()
 
 
 def get(name: str) -> Logger:
-    """Return the logger of a module; `name` is its `__name__`."""
+    """Return a structured logger that wraps `logging.getLogger(name)`.
+
+    Args:
+        name: The logger name, usually the module's `__name__`.
+    """
     return Logger(logging.getLogger(name), {})
 
 
 @contextmanager
 def context(**fields: Any) -> Iterator[None]:
-    """Add these fields to all lines that are written in the block, also by its tasks.
+    """Add fields to every message logged inside a `with` block, including by tasks that it starts.
 
-    The fields end with the block, even in tasks that outlive it, because ASGI servers can start a
-    connection's next request in a copy of the previous request's context.
+    The fields are removed when the block exits, even in tasks that outlive it, because ASGI servers
+    can start a connection's next request in a copy of the previous request's context.
+
+    Args:
+        fields: The fields to add. They override those of enclosing blocks.
+
+    Example:
+        >>> logger = microos.log.get("shop")
+        >>> with microos.log.context(request="r-17"):
+        ...     logger.info("order placed")
     """
     token = _context.set((*filter(None, _context.get()), fields))
     try:
         yield
     finally:
         fields.clear()
-        with suppress(ValueError):  # The block ends in another context, as in FastAPI's threads.
+        # The block exited in a different context, as in FastAPI's thread pool.
+        with suppress(ValueError):
             _context.reset(token)

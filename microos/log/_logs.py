@@ -1,9 +1,4 @@
-"""`node.logs`: the newest log lines of all nodes.
-
-found = await node.logs.read(level="warning", service="shop")
-for line in found.lines:
-    print(line.node, line.text, line.fields)
-"""
+"""Implements `node.logs`, which reads recent log lines from every node in the cluster."""
 
 from __future__ import annotations
 
@@ -25,22 +20,35 @@ from microos.log._logger import level_number
 from microos.log._recent import Line, LogQuery, newest, recent
 
 LOGS = "microos.logs"
-"""Endpoint of every node: answers a `LogQuery` with a list of `Line`."""
+"""The internal endpoint that responds to a `LogQuery` with a list of `Line` objects."""
 
 _decode_query: Decoder[LogQuery] = Decoder(LogQuery)
 
 
 class FoundLines(msgspec.Struct, frozen=True):
-    """The answer to `node.logs.read`."""
+    """The result of `node.logs.read`.
+
+    Example:
+        >>> found = await node.logs.read(level="error", text="out of stock")
+        >>> found.lines, found.missing
+        ([], ())
+    """
 
     lines: list[Line]
-    """Oldest first."""
+    """The matching lines, oldest first."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer."""
+    """The names of the nodes that didn't respond in time."""
 
 
 class Logs(Handle):
-    """`node.logs`."""
+    """Cluster-wide log search and level control, available as `node.logs`.
+
+    Example:
+        >>> await node.logs.set_level("shop.orders", "debug", seconds=300)
+        >>> found = await node.logs.read(level="warning", text="shop.orders")
+        >>> for line in found.lines:
+        ...     print(line.node, line.text, line.fields)
+    """
 
     def __init__(self, kernel: Kernel, name: str, discovery: Discovery, config: Config) -> None:
         self._kernel = kernel
@@ -61,26 +69,30 @@ class Logs(Handle):
         limit: int = 100,
         timeout: float = 1.0,
     ) -> FoundLines:
-        """Return the newest log lines of all nodes, sorted by time.
+        """Return the most recent log lines from all nodes, sorted by time.
 
-        Each process keeps its last 1000 lines in memory. After `microos.log.setup()`, these are all
-        lines of the process, else only those of its node.
+        Each process buffers its last 1,000 lines in memory. The buffer holds everything that the
+        process logs if it has called `microos.log.setup()`, and only the node's own events
+        otherwise. The filters are combined, and an empty string disables a filter. Cancelling a
+        read has no side effects.
 
         Args:
-            service: Only ask nodes with this service.
-            node: Only ask the node with this name.
-            level: The lowest.
-            text: Only lines that contain it.
-            trace: Only lines of the trace with this id.
-            after: Only later lines: the time of the last line that is known of each node, by name.
-            limit: Return at most this many lines, the newest.
-            timeout: Nodes that answer later are named in `missing` [s].
+            service: Only query the nodes that host this service.
+            node: Only query the node with this name.
+            level: The minimum level. Defaults to `info`.
+            text: Only return lines whose message, fields or traceback contain this substring.
+            trace: Only return lines that were logged within the trace with this ID.
+            after: A cursor for following the log. It maps node names to the `time` of the last line
+                that you have seen from each, and only later lines are returned.
+            limit: The maximum number of lines, from 1 to 1,000. Defaults to 100.
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
 
         Raises:
-            ValueError: The level or the limit is invalid, or no node has the service.
+            ValueError: If `level` or `limit` is invalid, or no node hosts `service`.
         """
         query = LogQuery(level, dict(after or {}), text, limit, trace)
-        # This checks the query.
+        # Run the query locally first, to validate it.
         recent.read(msgspec.convert(msgspec.to_builtins(query), LogQuery), self._name)
         nodes = nodes_serving(self._discovery, service)
         asked = nodes
@@ -103,16 +115,21 @@ class Logs(Handle):
     async def set_level(
         self, logger: str, level: str, *, seconds: float = inf, timeout: float = 5.0
     ) -> None:
-        """Set the level of a logger in all processes of the cluster.
+        """Override a logger's level in every process of the cluster.
+
+        If the call is cancelled, the override may or may not take effect.
 
         Args:
-            logger: Its name, such as `shop.orders`. It includes all loggers below it.
-            level: An empty text ends an earlier change.
-            seconds: Afterwards, the logger gets its own level back.
+            logger: The logger name, such as `shop.orders`. Child loggers inherit the level.
+            level: A level name such as `debug`, or an empty string to remove the override.
+            seconds: How long the override lasts before the logger reverts to its own level. By
+                default, it never expires.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ValueError: The level is unknown.
-            NoQuorumError, UncertainError: As of `node.config.set`.
+            ValueError: If `level` is unknown.
+            NoQuorumError: If the change was not applied because there is no quorum.
+            UncertainError: If it is unknown whether the change was applied.
         """
         if level:
             level_number(level)

@@ -42,14 +42,15 @@ from microos.log._logger import RATE, StructuredMessage, level_number, set_rate
 from microos.log._recent import recent
 
 SERVERS = ("uvicorn", "uvicorn.error", "uvicorn.access", "gunicorn.error", "gunicorn.access")
-"""Loggers that write elsewhere unless they are told not to."""
+"""Web server loggers that have their own handlers and don't propagate by default."""
 
 
 class StandardStream:
     """Standard output or standard error as a destination for formatted lines.
 
     Args:
-        descriptor: None, for a process that was started without the stream, drops every line.
+        descriptor: The file descriptor, or None if the process was started without this stream, in
+            which case every line is dropped.
     """
 
     def __init__(self, descriptor: int | None, name: str) -> None:
@@ -103,7 +104,7 @@ class LogOutput:
         try:
             line = self._formatter.format(record)
         except Exception as error:
-            notice = _warning("a log line has no text", logger=record.name, why=text_of(error))
+            notice = _warning("cannot format a log record", logger=record.name, why=text_of(error))
             line = self._formatter.format(notice)
         return f"{line}\n".encode("utf-8", "backslashreplace")
 
@@ -168,7 +169,7 @@ class BackgroundHandler(logging.Handler):
         drain(self._senders)
 
     def stop(self) -> None:
-        """Write the queued lines, end the threads, and close the outputs.
+        """Write the queued lines, stop the threads, and close the outputs.
 
         This isn't `close`, because `logging.config.dictConfig`, which uvicorn and Django call,
         closes every handler without removing it.
@@ -179,7 +180,7 @@ class BackgroundHandler(logging.Handler):
 
 
 def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
-    """Keep an event of a node for `node.logs` and, if `emit` is set, pass it to `logging`."""
+    """Buffer a node's event for `node.logs` and, if `emit` is set, pass it to `logging`."""
     record = record_of_node(event)
     add_ids(record)
     setattr(record, IDENTITY, identity.copy())
@@ -203,31 +204,35 @@ def setup(
     age_max: float = DAY,
     rate_max: float = RATE,
 ) -> None:
-    """Write the log of this process: all records of `logging` and of `microos.log`.
+    """Configure logging for the process, covering both `logging` and `microos.log`.
 
-    Call it once, when the program starts. It replaces an earlier `setup`, `logging.basicConfig`,
-    and the separate logs of uvicorn and gunicorn.
+    Call this once, at startup. It replaces the handlers from an earlier `setup` or
+    `logging.basicConfig`, as well as those of uvicorn and gunicorn. Output is written from
+    background threads, so logging never blocks.
 
     Args:
-        level: Of all loggers without a level of their own: `debug`, `info`, `warning` or `error`.
-        console: Write lines for people to standard error.
-        file: Also write ECS JSON to this file. If several processes do so, each further one adds
-            its id to the name.
-        fields: Added to each line of the file, such as {"service.name": "shop"}. An open node adds
-            `service.name`, `service.version` and `service.node.name` by itself.
-        size_max: A file of this length is replaced by a new one [bytes]. The last seven are kept.
-        age_max: The same for a file of this age [s].
-        rate_max: Lines that one place in the program may write [1/s]. Twice as many may come at
-            once. Others are left out, and the next line of that place says how many. It applies to
-            the loggers of `microos.log`. `math.inf` sets no limit.
+        level: The root logger's level, as a number or as `debug`, `info`, `warning` or `error`.
+            Defaults to `info`.
+        console: Whether to write human-readable lines to standard error. Defaults to true.
+        file: The path of a file to write ECS JSON to, or None (the default) for no file. If several
+            processes use the same path, all but the first add their process ID to it.
+        fields: Constant fields to add to each line of the file, such as `{"service.name": "shop"}`.
+            An open node adds `service.name`, `service.version` and `service.node.name`
+            automatically.
+        size_max: The size in bytes at which the file is rotated. Seven backups are kept. Defaults
+            to 100 MB.
+        age_max: The age in seconds at which the file is rotated. Defaults to one day.
+        rate_max: The rate limit for each call site of a `microos.log` logger, in messages per
+            second, after a burst of 200. Excess messages are dropped, and the next message from
+            that call site reports how many. Defaults to 100; `math.inf` disables the limit.
 
     Raises:
-        ValueError: The level is unknown, or `rate_max` is not positive.
-        OSError: The file cannot be written.
+        ValueError: If `level` is unknown or `rate_max` is not positive.
+        OSError: If the file can't be opened for writing.
     """
     number = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:
-        raise ValueError(f"rate_max is {rate_max}; use a positive number, or math.inf for no limit")
+        raise ValueError(f"expected a positive rate_max, or math.inf for no limit, got {rate_max}")
     with _setup_lock:
         uninstall()
         set_rate(rate_max)
@@ -273,10 +278,10 @@ def uninstall() -> None:
 def _log_uncaught(
     kind: type[BaseException], error: BaseException, traceback: TracebackType | None
 ) -> None:
-    """Log the exception that ends the program, as well as printing it."""
+    """Log an uncaught exception, and make sure that it is also printed exactly once."""
     if issubclass(kind, Exception) and _handler is not None:
         logger = logging.getLogger("microos.log")
-        logger.critical("the program has ended", exc_info=(kind, error, traceback))
+        logger.critical("uncaught exception", exc_info=(kind, error, traceback))
         if any(isinstance(output.destination, StandardStream) for output in _handler.outputs):
             return
     sys.__excepthook__(kind, error, traceback)

@@ -1,4 +1,4 @@
-"""Keeps the newest log lines of a process, so that other nodes can read them."""
+"""An in-memory ring buffer of the process's most recent log lines, which other nodes can query."""
 
 from __future__ import annotations
 
@@ -23,67 +23,79 @@ from microos.log._formats import (
 from microos.log._logger import StructuredMessage, level_number
 
 FIELDS_MAX = 20
-"""A record with more fields is not small."""
+"""A record with more fields than this is truncated before it is buffered."""
 
 
 class Line(msgspec.Struct, frozen=True):
-    """One log line."""
+    """A log line, as returned by `node.logs.read`. Long values are truncated.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> line = (await node.logs.read(text="raft.")).lines[-1]
+        >>> line.logger, line.text
+        ('microos', 'raft...')
+    """
 
     time: float
-    """Of the node's wall clock [s]."""
+    """When the line was logged, as Unix time on its node's clock."""
     level: str
+    """The level name in lowercase, such as `warning`."""
     logger: str
+    """The logger name."""
     text: str
+    """The message, without its fields."""
     fields: dict[str, Any]
+    """The structured fields."""
     traceback: str = ""
+    """The formatted traceback, or an empty string."""
     trace: str = ""
-    """Id of the trace within which it was written."""
+    """The ID of the trace in which the line was logged, or an empty string."""
     node: str = ""
-    """Name of the node."""
+    """The name of the node that returned the line."""
 
     @property
     def size(self) -> int:
-        """Its length, roughly [characters]."""
+        """The approximate length of the line, in characters."""
         fields = sum(len(key) + len(str(value)) for key, value in self.fields.items())
         return 100 + len(self.text) + fields + len(self.traceback)
 
 
 class LogQuery(msgspec.Struct, frozen=True, array_like=True):
-    """Selects lines."""
+    """The filters of `Logs.read`, as sent to each node."""
 
     level: str = "info"
-    """The lowest."""
+    """The minimum level."""
     after: dict[str, float] = {}
-    """Time of the last line that is known of each node, by name."""
+    """Maps node names to the time of the last line that the reader has seen from each."""
     text: str = ""
-    """Only lines that contain it."""
+    """A substring that lines must contain."""
     limit: Annotated[int, msgspec.Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100
-    """Return at most this many lines, the newest."""
+    """The maximum number of lines. The newest ones are returned."""
     trace: str = ""
-    """Only lines of this trace."""
+    """The ID of the trace that lines must belong to."""
 
 
 class RecentLines:
-    """The newest lines. Safe in every thread."""
+    """A thread-safe ring buffer of log lines."""
 
     def __init__(self) -> None:
         self._lines: deque[tuple[int, Line | logging.LogRecord]] = deque(
             maxlen=limits.LOG_RECENT_MAX
         )
-        """With the number of their level. A small record becomes a line when it is read."""
+        """Pairs of level number and line. Small records are only converted when they are read."""
 
     def add(self, record: logging.LogRecord) -> None:
-        """Keep a record, whose values must not change any more."""
+        """Buffer a record. Its values must not be mutated afterwards."""
         self._lines.append((record.levelno, record if _is_small(record) else line_of(record)))
 
     def read(self, query: LogQuery, node: str) -> list[Line]:
-        """Return the selected lines, oldest first.
+        """Return the lines that match `query`, oldest first.
 
         Args:
-            node: Name of this node.
+            node: This node's name.
 
         Raises:
-            ValueError: The level is unknown.
+            ValueError: If the level is unknown.
         """
         lowest = level_number(query.level)
         after = query.after.get(node, 0.0)
@@ -105,7 +117,7 @@ class RecentLines:
 
 
 def _is_small(record: logging.LogRecord) -> bool:
-    """Return whether a record keeps only few and short values in memory."""
+    """Return whether a record is small enough to buffer as it is."""
     event: Any = record.msg
     if (
         record.exc_info
@@ -124,7 +136,7 @@ def _is_small(record: logging.LogRecord) -> bool:
 
 
 def newest(lines: Iterable[Line], limit: int) -> list[Line]:
-    """Return the first lines that fit into an answer, in reverse order."""
+    """Take as many lines as fit in a response, and return them in reverse order."""
     found: list[Line] = []
     size = 0
     for line in lines:
@@ -136,7 +148,7 @@ def newest(lines: Iterable[Line], limit: int) -> list[Line]:
 
 
 def line_of(record: logging.LogRecord) -> Line:
-    """Return a record without its exception, which would keep many objects in memory."""
+    """Convert a record to a `Line`, dropping the exception, which would keep many objects alive."""
     event = event_of(record)
     fields: dict[str, Any] = {}
     left = limits.LOG_TEXT_MAX
@@ -171,7 +183,7 @@ def format_line(line: Line, *, as_json: bool) -> str:
 
 
 def _short(value: Any) -> Any:
-    """Return a value as JSON and MessagePack can carry it, and no longer than the limit."""
+    """Convert a value to a type that JSON and MessagePack support, truncating long strings."""
     if isinstance(value, float | bool | None):
         return value
     if isinstance(value, int) and abs(value) < 1 << 63:
@@ -180,4 +192,4 @@ def _short(value: Any) -> Any:
 
 
 recent = RecentLines()
-"""The lines of this process: those of its nodes, and all others after `setup`."""
+"""The buffer for this process. It holds node events and, after `setup`, all other records."""

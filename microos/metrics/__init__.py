@@ -1,12 +1,13 @@
-"""Counters, gauges and histograms of a process, for Prometheus.
+"""Prometheus-style counters, gauges and histograms.
 
     from microos import metrics
 
     orders = metrics.Counter("orders", "Orders placed.", ["shop"])
     orders.labels("berlin").inc()
 
-They need no node. `registry.collect()` returns them, with those of the process itself and of the
-open node. `StatsdExporter` sends them to a statsd daemon, and `OtlpExporter` to OpenTelemetry.
+Metrics work without a node. `registry.collect()` returns them along with the process metrics and
+those of the open node. `StatsdExporter` pushes them to a StatsD daemon, and `OtlpExporter` to an
+OpenTelemetry collector.
 """
 
 from typing import TYPE_CHECKING

@@ -1,10 +1,10 @@
-"""`node.history`: calls, errors and durations of the last 24 hours.
+"""Implements `node.history`: call rates, errors and latencies over the last 24 hours.
 
-    every 10 s   durations, CPU time ─▶ a point of 10 s
+    every 10 s   durations, CPU time ─▶ a 10 s point
     later        3 points of 10 s ─▶ 30 s, 4 of these ─▶ 2 min, 6 ─▶ 12 min, 4 ─▶ 48 min
 
-Each node remembers its own history, in memory: the last 30 points of each length. A restarted
-process begins anew. A node that calls 50 endpoints needs less than 2 MB, and an idle one 30 kB.
+Each node keeps the last 30 points at each resolution in memory, so its history is lost on restart.
+That takes less than 2 MB on a node that calls 50 endpoints, and 30 kB on an idle one.
 """
 
 from __future__ import annotations
@@ -37,53 +37,55 @@ from microos.metrics._traffic import (
 )
 
 HISTORY = "microos.history"
-"""Endpoint of every node: answers a `HistoryQuery` with a `Report`."""
+"""The internal endpoint that responds to a `HistoryQuery` with a `Report`."""
 
 NAMES_MAX = 200
-"""Called endpoints with figures of their own. All others are counted together."""
+"""The number of called endpoints that are tracked individually. The rest are aggregated."""
 
 KINDS = ("rpc", "handler", "kv", "commit")
-"""The metrics `microos_KIND_duration_seconds` are sampled."""
+"""For each kind, the histogram `microos_KIND_duration_seconds` is sampled."""
 
 LENGTHS = tuple(period // POINTS for period in PERIODS)
-"""Of the points [s]. Each is a multiple of the one before."""
+"""The length of a point at each resolution, in seconds. Each is a multiple of the previous one."""
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the points of a period."""
+    """Requests the data points for one period."""
 
     period: int
     is_live: bool = False
-    """Only the newest two."""
+    """Whether to return only the two most recent points."""
 
 
 _decode_query: Decoder[HistoryQuery] = Decoder(HistoryQuery)
 
 
 class PointStore:
-    """The points of all lengths. Complete ones are kept encoded, in a tenth of the memory."""
+    """The data points at all resolutions. Complete ones are encoded, which saves 90% of memory."""
 
     def __init__(self) -> None:
         self._complete: tuple[dict[int, bytes], ...] = tuple({} for _ in LENGTHS)
-        """For each length, by beginning in seconds since 1970."""
+        """For each resolution, the encoded points keyed by their start in Unix time."""
         self._begin = 0
         self._newest = HistoryPoint()
 
     def at(self, time: float) -> HistoryPoint:
-        """Return the point to which work at this wall-clock time is added. Later points follow."""
+        """Return the point that covers the Unix time `time`, completing the previous one if
+        needed.
+        """
         begin = _begin_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
             self._begin, self._newest = begin, HistoryPoint()
             self._merge()
             for points, period, length in zip(self._complete, PERIODS, LENGTHS, strict=True):
-                # If the wall clock was set back, points of the future are dropped as well.
+                # If the wall clock was set back, this also drops points that lie in the future.
                 for old in [b for b in points if not begin - period - length < b < begin]:
                     del points[old]
         return self._newest
 
     def _merge(self) -> None:
-        """Make longer points of the complete ones."""
+        """Downsample the complete points into the lower resolutions."""
         for short, long, length in zip(
             self._complete, self._complete[1:], LENGTHS[1:], strict=False
         ):
@@ -96,7 +98,9 @@ class PointStore:
                     long[begin] = msgspec.msgpack.encode(merged)
 
     def read(self, query: HistoryQuery) -> list[tuple[int, bytes]]:
-        """Return points by beginning. Shorter ones cover the time that no long one covers yet."""
+        """Return (start, point) pairs, using finer points for time that no coarse one covers
+        yet.
+        """
         found: list[tuple[int, bytes]] = []
         after = self._begin - LENGTHS[0] if query.is_live else 0
         for number in range(PERIODS.index(query.period), -1, -1):
@@ -106,25 +110,33 @@ class PointStore:
 
 
 def _begin_of(time: float, length: int) -> int:
-    """Return the beginning of the point that covers a time."""
+    """Return the start of the point that covers `time`."""
     return int(time // length) * length
 
 
 class History(Handle):
-    """`node.history`."""
+    """The cluster's call statistics over the last 24 hours, available as `node.history`.
+
+    This is the data behind `microos top` and the web console's charts.
+
+    Example:
+        >>> reports = await node.history.read(period=3600)
+        >>> list(reports.nodes) == [node.name]
+        True
+    """
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
-        """Called by microos only.
+        """Applications don't call this; use `node.history`.
 
         Args:
-            statistics: Returns the figures of the node.
+            statistics: A function that returns the node's current statistics.
         """
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._statistics = statistics
         self._points = PointStore()
         self._names: dict[str, None] = {}
-        """Called endpoints with figures of their own."""
+        """The called endpoints that are tracked individually."""
         self._cpu = 0.0
         self._began = self._sampled = self._clock.now()
         kernel.calls.serve(HISTORY, self._answer)
@@ -133,20 +145,22 @@ class History(Handle):
     async def read(
         self, period: int = 300, *, is_live: bool = False, timeout: float = 0.8
     ) -> Reports:
-        """Ask all nodes for their history.
+        """Fetch the recent history of every node.
+
+        Cancelling the call has no side effects.
 
         Args:
-            period: 300, 900, 3600, 21600 or 86400 [s].
-            is_live: Only the last 10 to 20 s, which is much less data.
-            timeout: Nodes that answer later are named in `missing` [s].
+            period: The time window in seconds: 300 (the default), 900, 3600, 21600 or 86400.
+            is_live: If true, fetch only the last 10 to 20 seconds, which is much less data.
+                Defaults to false.
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 0.8.
 
         Raises:
-            ValueError: The period is none of these.
+            ValueError: If `period` is not one of the supported values.
         """
         if period not in PERIODS:
-            raise ValueError(
-                f"period must be one of {', '.join(map(str, PERIODS))}, found {period}"
-            )
+            raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
         query = encode(HistoryQuery(period, is_live))
         reports, missing = await call_all(self._kernel, HISTORY, query, Report, timeout)
         return Reports(self._clock.wall(), self._clock.now(), reports, missing)
@@ -154,13 +168,15 @@ class History(Handle):
     async def _run(self) -> None:
         self._cpu = cpu_time()
         while True:
-            # Points begin at the same time on all nodes.
+            # Align samples with the wall clock, so that points line up across nodes.
             left = SAMPLE - self._clock.wall() % SAMPLE
             await self._clock.sleep_until(self._clock.now() + left)
             self._sample()
 
     def _sample(self) -> None:
-        """Add the work since the last sample. Cost: about 1 ms for 50 busy endpoints."""
+        """Record the activity since the last sample. This takes about 1 ms for 50 busy
+        endpoints.
+        """
         now, used = self._clock.now(), cpu_time()
         point = self._points.at(self._clock.wall() - (now - self._sampled) / 2)
         point.cpu += used - self._cpu
@@ -187,7 +203,7 @@ class History(Handle):
     async def _answer(self, call: IncomingCall) -> bytes:
         query = _decode_query(call.body)
         if query.period not in PERIODS:
-            raise RejectedError(f"this node has no history of {query.period} s, only of {PERIODS}")
+            raise RejectedError(f"expected a period in {PERIODS}, got {query.period}")
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
         report = Report(

@@ -1,11 +1,8 @@
-"""`node.metrics`: the metrics of this node and of the whole cluster.
+"""Implements `node.metrics`: this node's metrics, and their aggregation across the cluster.
 
-took = await node.metrics.cluster("microos_rpc_duration_seconds", endpoint="shop.price")
-took.quantile(0.99)
-
-A restart does not lower a counter of the cluster, because the nodes remember the last values of
-processes that have ended. Each question and each answer carries these values, so they outlive every
-single node.
+Cluster-wide counters stay monotonic across restarts, because nodes remember the final values of
+processes that have exited. Every request and response carries those values, so they outlive any
+individual node.
 """
 
 from __future__ import annotations
@@ -36,70 +33,119 @@ from microos.gossip.members import MemberState
 from microos.metrics._traffic import service_of
 
 HAND_OVER_TIMEOUT = 0.5
-"""Longest wait for answers when the node stops [s]."""
+"""Seconds that a stopping node waits for the others to receive its final counter values."""
 
 METRICS = "microos.metrics"
-"""Endpoint of every node: answers a `MetricReport` with its own."""
+"""The internal endpoint on which two nodes exchange their `MetricReport` for a metric."""
 
 
 class MetricReport(msgspec.Struct, frozen=True, array_like=True):
-    """What a node knows about a metric."""
+    """One node's view of a metric."""
 
     name: str
     process: BootId
-    """Of the node."""
+    """The reporting node's boot ID."""
     family: Family | None
-    """Its own values, if it has this metric."""
+    """The node's own values, or None if it doesn't have this metric."""
     ended: dict[BootId, Family] = {}
-    """The last values of a counter in processes that have ended."""
+    """For a counter, the last known values from processes that have exited."""
 
 
 _decode_counted: Decoder[MetricReport] = Decoder(MetricReport)
 
 
 class Total(msgspec.Struct, frozen=True):
-    """One metric, summed over the nodes of the cluster."""
+    """One metric aggregated over all nodes, as returned by `node.metrics.cluster`.
+
+    Example:
+        >>> sizes = microos.metrics.Histogram("cart_items", "Items per cart.")
+        >>> for items in (1, 2, 8):
+        ...     sizes.observe(items)
+        >>> total = await node.metrics.cluster("cart_items")
+        >>> total.value, round(total.quantile(0.5))
+        (3.0, 2)
+    """
 
     name: str
+    """The metric name, without any `_total` suffix."""
     value: float
-    """The sum of a counter or gauge; the number of values of a histogram."""
+    """The sum of a counter or gauge, or the number of observations in a histogram."""
     distribution: Distribution
-    """Of a histogram; else empty."""
+    """The merged distribution of a histogram. It is empty for other metric types."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer. Of these, only counters are included, with their last
-    known values."""
+    """The names of the nodes that didn't respond in time. Their last known counter values are
+    included, but their gauges and histograms are not.
+    """
 
     def quantile(self, fraction: float) -> float:
-        """Return the value below which this fraction of all values lies, e.g. 0.99."""
+        """Return a cluster-wide quantile of a histogram, or 0 if it has no observations.
+
+        Args:
+            fraction: The quantile, from 0 to 1. For example, 0.99 is the 99th percentile.
+        """
         return self.distribution.quantile(fraction)
 
 
 class EndpointCalls(msgspec.Struct, frozen=True):
-    """The calls to one endpoint by their outcome, with their durations [s]."""
+    """The latencies of the calls to one endpoint, in seconds, broken down by outcome.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def take(item: str) -> None: ...
+        >>> await node.call(take, "book")
+        >>> calls = (await node.metrics.calls("stock")).endpoints["stock.take"]
+        >>> calls.success.count, calls.error.count, calls.dropped.count
+        (1, 0, 0)
+    """
 
     success: Distribution = msgspec.field(default_factory=Distribution)
+    """Calls that returned a result."""
     error: Distribution = msgspec.field(default_factory=Distribution)
+    """Calls that failed, apart from those counted in `dropped`."""
     dropped: Distribution = msgspec.field(default_factory=Distribution)
-    """Not executed, because no instance was usable or accepted them: `UnavailableError`."""
+    """Calls that raised `UnavailableError`: no instance was available or accepted them."""
 
 
 class ServiceCalls(msgspec.Struct, frozen=True):
-    """The calls of all nodes to one service, since each node started."""
+    """The calls that all nodes have made to one service since they started.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def take(item: str) -> None: ...
+        >>> await node.call(take, "book")
+        >>> calls = await node.metrics.calls("stock")
+        >>> list(calls.endpoints), calls.missing
+        (['stock.take'], ())
+    """
 
     endpoints: dict[str, EndpointCalls]
-    """By name."""
+    """The statistics for each endpoint, keyed by `service.function`."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer. Their calls are not included."""
+    """The names of the nodes that didn't respond in time. Their calls aren't included."""
 
 
 class Metrics(Handle):
-    """`node.metrics`."""
+    """Node and cluster-wide metrics, available as `node.metrics`.
+
+    The coroutine methods only read, so they are safe to cancel.
+
+    Example:
+        >>> signups = microos.metrics.Counter("signups", "New accounts.", ["plan"])
+        >>> signups.labels("free").inc(3)
+        >>> signups.labels("pro").inc()
+        >>> (await node.metrics.cluster("signups")).value
+        4.0
+        >>> (await node.metrics.cluster("signups", plan="pro")).value
+        1.0
+    """
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
-        """Called by microos only.
+        """Applications don't call this; use `node.metrics`.
 
         Args:
-            statistics: Returns the figures of the node.
+            statistics: A function that returns the node's current statistics.
         """
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
@@ -107,39 +153,44 @@ class Metrics(Handle):
         self._registry.add_source(self._figures)
         self._delay = Histogram(
             "microos_loop_delay_seconds",
-            "How late the event loop of the node runs a task that is due.",
+            "Lag of the node's event loop, in seconds.",
             registry=self._registry,
         )
         kernel.tasks.on_start(self._measure_delay)
         self._kernel = kernel
         self._counters: dict[str, dict[BootId, Family]] = {}
-        """The last known values of counters, by name and process."""
+        """The last known counter values, keyed by metric name and then by boot ID."""
         kernel.calls.serve(METRICS, self._answer)
         kernel.shutdown.on_leave(self._hand_over)
 
     async def _measure_delay(self) -> None:
-        """Measure the event loop's delay every second."""
+        """Measure event loop lag once a second."""
         while True:
             due = next_second(self._clock.now())
             await self._clock.sleep_until(due)
             self._delay.observe(max(0.0, self._clock.now() - due))
 
     def collect(self) -> list[Family]:
-        """Return the metrics of this node. `microos.metrics.registry` has all of the process."""
+        """Return a snapshot of this node's built-in metrics.
+
+        For all metrics of the process, including your own, use `microos.metrics.registry`.
+        """
         return self._registry.collect()
 
     async def cluster(self, name: str, *, timeout: float = 1.0, **labels: str) -> Total:
-        """Ask all nodes for a metric, and return the sum.
+        """Query all nodes for a metric and return the aggregate.
 
-        If a process has several nodes, the metrics of its program count several times.
+        If a process runs several nodes, its application metrics are counted once per node.
 
         Args:
-            name: Of the metric, with or without the suffix `_total`.
-            timeout: Nodes that answer later are named in `missing` [s].
-            labels: Only series that have these label values are included.
+            name: The metric name, with or without the `_total` suffix.
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
+            labels: Only include the series that have these label values.
 
         Raises:
-            ValueError: No node that answers has this metric, or it has no such label.
+            ValueError: If no responding node has the metric, nodes disagree about its type, or it
+                lacks one of the labels.
         """
         name = name.removesuffix("_total")
         families, missing = await self._exchange(name, timeout)
@@ -156,7 +207,7 @@ class Metrics(Handle):
         unknown = labels.keys() - {label for family in known for label in family.label_names}
         if unknown:
             raise ValueError(
-                f"metric {name!r} has the labels {list(known[0].label_names)}, found "
+                f"metric {name!r} has the labels {list(known[0].label_names)}, got "
                 f"{sorted(unknown)}"
             )
         for family in known:
@@ -172,10 +223,14 @@ class Metrics(Handle):
         return Total(name, value, distribution, missing)
 
     async def calls(self, service: str, *, timeout: float = 1.0) -> ServiceCalls:
-        """Ask all nodes for their calls to a service. Cancelled ones do not count.
+        """Return statistics for the calls that all nodes have made to a service.
+
+        Calls that were cancelled aren't counted.
 
         Args:
-            timeout: Nodes that answer later are named in `missing` [s].
+            service: The service name.
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
         """
         families, missing = await self._exchange("microos_rpc_duration_seconds", timeout)
         endpoints: dict[str, EndpointCalls] = {}
@@ -193,10 +248,10 @@ class Metrics(Handle):
         return ServiceCalls(dict(sorted(endpoints.items())), missing)
 
     async def _exchange(self, name: str, timeout: float) -> tuple[list[Family], tuple[str, ...]]:
-        """Tell all nodes what this one knows of a metric, and learn what they know.
+        """Exchange reports about a metric with all nodes.
 
         Returns:
-            Their own values, and the names of the nodes that did not answer.
+            Each node's own values, and the names of the nodes that didn't respond.
         """
         question = encode_in_order(self._counted(name))
         answers, missing = await call_all(self._kernel, METRICS, question, MetricReport, timeout)
@@ -205,7 +260,7 @@ class Metrics(Handle):
         return [answer.family for answer in answers.values() if answer.family], missing
 
     async def _hand_over(self) -> None:
-        """Leave the last values of this process with the other nodes."""
+        """Send this process's final counter values to the other nodes."""
         with self._kernel.quorum_probe.until_cluster_gone():
             async with trio.open_nursery() as nursery:
                 for name in self._counters:
@@ -229,7 +284,7 @@ class Metrics(Handle):
         }
         counters, ended = self._counters.get(name, {}), {}
         left = limits.SERIES_RETIRED_MAX
-        for process in reversed(list(counters)):  # The newest first.
+        for process in reversed(list(counters)):  # Newest first, so that the oldest are evicted.
             if process not in alive:
                 left -= len(counters[process].samples)
                 if left < 0:
@@ -239,7 +294,7 @@ class Metrics(Handle):
         return MetricReport(name, self._kernel.local.boot, own, ended)
 
     def _learn(self, counted: MetricReport) -> None:
-        """Remember the values of a counter."""
+        """Merge the counter values from a report into the last known values."""
         own = counted.family
         if own is not None and own.kind == "counter":
             self._counters.setdefault(counted.name, {})[counted.process] = own
@@ -254,35 +309,33 @@ class Metrics(Handle):
         for name, help, value in (
             ("ready", "1 if the node is ready, else 0.", found.ready),
             ("leader", "1 if the node leads the Raft group, else 0.", found.leader == found.name),
-            ("raft_term", "Term of the Raft group.", found.raft_term),
-            ("raft_applied_index", "Last entry that is applied.", found.raft_applied_index),
-            ("voters_may_fail", "Voters that may fail before writes stop.", found.voters_may_fail),
-            ("sessions", "Sessions of all nodes, which hold their locks.", found.sessions),
+            ("raft_term", "Current Raft term.", found.raft_term),
+            ("raft_applied_index", "Last applied Raft log index.", found.raft_applied_index),
+            ("voters_may_fail", "Voter failures that can be tolerated.", found.voters_may_fail),
+            ("sessions", "Open sessions in the cluster.", found.sessions),
             ("health_score", "0 if the node's timing is reliable.", found.health_score),
         ):
             yield _gauge(name, help, [Sample((), float(value))])
         states = ("alive", "suspect", "dead", "left")
         yield _gauge(
             "members",
-            "Members of the cluster, as this node sees them.",
+            "Cluster members by state, as seen by this node.",
             [Sample((state,), float(getattr(found, f"members_{state}"))) for state in states],
             "state",
         )
         yield _gauge(
             "queue_length",
-            "Items that wait in a queue.",
+            "Number of queued items.",
             [Sample((queue.name,), float(queue.size)) for queue in found.queues],
             "queue",
         )
         yield _counter(
             "queue_drops",
-            "Items that a full queue has dropped or refused.",
+            "Items dropped or rejected because a queue was full.",
             ((queue.name, queue.drops) for queue in found.queues),
             "queue",
         )
-        yield _counter(
-            "events", "Rare events inside the node, by name.", found.counters.items(), "event"
-        )
+        yield _counter("events", "Rare internal events, by name.", found.counters.items(), "event")
 
 
 def _with_outcome(calls: EndpointCalls, outcome: str) -> Distribution:

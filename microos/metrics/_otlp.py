@@ -1,10 +1,7 @@
-"""Sends metrics to a collector of OpenTelemetry, with its official exporter.
+"""Exports metrics to an OpenTelemetry collector, using the official OTLP exporter.
 
-    with OtlpExporter("http://127.0.0.1:4318"):
-        ...
-
-All values are totals since the process has started. Our histograms have the buckets of
-OpenTelemetry's exponential histograms, so they arrive without any loss.
+All values use cumulative temporality. Our histograms have the same buckets as OpenTelemetry's
+exponential histograms, so the conversion is lossless.
 
 Source: https://opentelemetry.io/docs/specs/otel/metrics/data-model
 """
@@ -36,27 +33,37 @@ RESOURCE = {
     "service.version": "service.version",
     "service.node.name": "service.instance.id",
 }
-"""Names of OpenTelemetry by those of Elastic Common Schema."""
+"""Maps Elastic Common Schema fields to OpenTelemetry resource attributes."""
 
 UNITS = {"seconds": "s", "bytes": "By"}
-"""By the last word of a name."""
+"""Maps the suffix of a metric name to its OpenTelemetry unit."""
 
 TOTAL = otel.AggregationTemporality.CUMULATIVE
 
 Key = tuple[str, tuple[str, ...]]
-"""Name of a metric, and the label values of a series."""
+"""Identifies a series by metric name and label values."""
 
 
 class OtlpExporter(PeriodicExporter):
-    """Sends all metrics at intervals, and once more at the end of its block.
+    """A context manager that pushes metrics to an OpenTelemetry collector over OTLP/HTTP.
 
-    The environment variables of OpenTelemetry apply, such as OTEL_EXPORTER_OTLP_HEADERS.
+    A background thread exports all metrics periodically, and once more when the block exits.
+    OpenTelemetry's environment variables, such as `OTEL_EXPORTER_OTLP_HEADERS`, are honored. This
+    class requires the `otel` extra.
 
     Args:
-        endpoint: URL of the collector. Default: OTEL_EXPORTER_OTLP_ENDPOINT, else
-            http://localhost:4318.
-        interval: Time between two transfers [s].
-        registry: Default: the metrics of the process.
+        endpoint: The collector's base URL. Defaults to `OTEL_EXPORTER_OTLP_ENDPOINT`, or to
+            `http://localhost:4318` if that isn't set.
+        interval: Seconds between exports. Defaults to 60.
+        registry: The registry to export. Defaults to the process-wide one.
+
+    Raises:
+        ValueError: If `endpoint` is not an HTTP or HTTPS URL.
+
+    Example:
+        >>> exporter = microos.metrics.OtlpExporter("http://127.0.0.1:4318", interval=15)
+        >>> with exporter:  # doctest: +SKIP
+        ...     await node.wait_left()
     """
 
     def __init__(
@@ -64,32 +71,32 @@ class OtlpExporter(PeriodicExporter):
     ) -> None:
         if endpoint and not endpoint.startswith(("http://", "https://")):
             raise ValueError(
-                f"the endpoint {endpoint!r} is no URL; use one such as http://127.0.0.1:4318"
+                f"the endpoint {endpoint!r} is not a URL; use one such as http://127.0.0.1:4318"
             )
         super().__init__(endpoint or "the collector", interval, registry)
         self._url = f"{endpoint.rstrip('/')}/v1/metrics" if endpoint else None
         self._series: dict[Key, tuple[int, float]] = {}
-        """Start time [ns] and last value of each counter and histogram."""
+        """The start time in nanoseconds and the last exported value of each series."""
         self._sent_at = BEGAN
 
     def _send(self, families: list[Family]) -> None:
-        """Send the present totals. The exporter repeats the request and logs its failures."""
+        """Export the current totals. The OTLP exporter does its own retries and error logging."""
         now = time.time_ns()
         metrics = [self._metric(family, now) for family in families if family.samples]
         self._sent_at = now
         names = {RESOURCE[name]: value for name, value in identity.items()}
-        # The environment variables have precedence.
+        # Environment variables take precedence.
         variables = OTELResourceDetector().detect()
         resource = Resource.create({**names, "process.pid": os.getpid()}).merge(variables)
         scope = InstrumentationScope("microos", version("microos"))
         data = otel.ScopeMetrics(scope, metrics, "")
-        # A new one each time, because a forked process must not use the connection of its parent.
+        # Create an exporter each time, so that a forked child never uses its parent's connection.
         exporter = OTLPMetricExporter(self._url)
         exporter.export(otel.MetricsData([otel.ResourceMetrics(resource, [data], "")]))
         exporter.shutdown()
 
     def _skip(self, families: list[Family]) -> None:
-        """Do nothing: totals include what was counted before the fork."""
+        """Do nothing, because cumulative totals include what was counted before the fork."""
 
     def _metric(self, family: Family, now: int) -> otel.Metric:
         points: list[Any] = []
@@ -99,7 +106,7 @@ class OtlpExporter(PeriodicExporter):
                 start = self._start_of((family.name, labels), value.count)
                 points.append(_histogram_point(attributes, start, now, value))
             else:
-                start = self._start_of((family.name, labels), value)  # Gauges are sent without it.
+                start = self._start_of((family.name, labels), value)  # It isn't sent for gauges.
                 points.append(otel.NumberDataPoint(attributes, start, now, value))
         data: otel.DataT
         if family.kind == "gauge":
@@ -112,7 +119,7 @@ class OtlpExporter(PeriodicExporter):
         return otel.Metric(family.name, family.help, unit, data)
 
     def _start_of(self, key: Key, total: float) -> int:
-        """Return since when a series counts [ns]. If it was reset, this is the last transfer."""
+        """Return a series' start time in nanoseconds. A reset moves it to the previous export."""
         start, before = self._series.get(key, (BEGAN, 0.0))
         if total < before:
             start = self._sent_at

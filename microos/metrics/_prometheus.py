@@ -1,4 +1,4 @@
-"""The text format of Prometheus, which OpenMetrics extends.
+"""The Prometheus text exposition format, and its OpenMetrics variant.
 
     # HELP orders Orders placed.
     # TYPE orders counter
@@ -20,12 +20,12 @@ OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 
 def accepted_type(accept: str) -> str:
-    """Return the content type for the `Accept` header of a request."""
+    """Choose the response's content type from a request's `Accept` header."""
     return OPENMETRICS if "application/openmetrics-text" in accept else PLAIN
 
 
 def text_of(families: Iterable[Family], content_type: str = PLAIN) -> str:
-    """Return metrics in one of the two formats."""
+    """Render metrics in the format that `content_type` selects."""
     is_open = content_type == OPENMETRICS
     lines = [line for family in families for line in _lines(family, is_open)]
     return "\n".join([*lines, *(["# EOF"] if is_open else []), ""])
@@ -73,7 +73,7 @@ def _escaped(text: str) -> str:
 
 
 def _number(value: float) -> str:
-    """Return a number as Prometheus reads it: 7, 0.25, +Inf, NaN."""
+    """Format a number in Prometheus syntax: 7, 0.25, +Inf, NaN."""
     if abs(value) < 1e15 and value == int(value):
         return str(int(value))
     text = repr(float(value))

@@ -1,4 +1,4 @@
-"""Sends the metrics of a process at intervals, in a thread of its own."""
+"""The base class for exporters that push metrics from a background thread."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _logger = logging.getLogger("microos.metrics")
 
 
 class PeriodicExporter:
-    """Sends all metrics at intervals, and once more at the end of its block.
+    """A context manager that exports all metrics periodically, and once more on exit.
 
     Args:
-        target: Where to, for the log.
-        interval: Time between two transfers [s].
+        target: A description of the destination, for log messages.
+        interval: Seconds between exports.
     """
 
     def __init__(self, target: str, interval: float, registry: Registry) -> None:
@@ -25,11 +25,13 @@ class PeriodicExporter:
         self._registry = registry
 
     def _send(self, families: list[Family]) -> None:
-        """Send the metrics, or raise any exception."""
+        """Export the metrics. Any exception counts as a failed export."""
         raise NotImplementedError
 
     def _skip(self, families: list[Family]) -> None:
-        """Do not send these counts: in a forked process, the parent sends them."""
+        """Exclude these values from future exports in a forked child, since the parent sends
+        them.
+        """
         raise NotImplementedError
 
     def __enter__(self) -> Self:
@@ -47,7 +49,7 @@ class PeriodicExporter:
 
     def _report_failure(self, error: Exception) -> None:
         _logger.warning(
-            "cannot send metrics to %s: %s; trying again every %g s",
+            "cannot send metrics to %s: %s; retrying every %g s",
             self._target,
             getattr(error, "strerror", None) or repr(error),
             self._interval,

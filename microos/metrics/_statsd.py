@@ -1,17 +1,15 @@
-"""Sends metrics to statsd daemons, in one of three dialects.
-
-    with StatsdExporter("127.0.0.1:8125", dialect="telegraf", prefix="shop"):
-        ...
+"""Exports metrics to a StatsD daemon, in one of three dialects.
 
     statsd       shop.orders.berlin:7|c
     dogstatsd    shop.orders:7|c|#shop:berlin
     telegraf     shop.orders,shop=berlin:7|c
 
-Counters are sent as the difference to what this daemon got before. A histogram is sent as one line
-for each occupied bucket, whose sample rate stands for the number of values. UDP reports no loss.
+Counters are sent as deltas since the previous export to the same daemon. A histogram is sent as one
+line per non-empty bucket, with the bucket's count encoded in the sample rate. The transport is UDP,
+so packet loss goes unnoticed.
 
 Sources: https://github.com/statsd/statsd/blob/master/docs/metric_types.md, the DogStatsD protocol,
-and the statsd input of Telegraf.
+and Telegraf's statsd input.
 """
 
 from __future__ import annotations
@@ -29,23 +27,23 @@ from microos._telemetry.metric_registry import Family, Registry, registry
 from microos.metrics._sender import PeriodicExporter
 
 Key = tuple[str, tuple[str, ...]]
-"""Name of a metric, and the label values of a series."""
+"""Identifies a series by metric name and label values."""
 
 Dialect = Literal["statsd", "dogstatsd", "telegraf"]
-"""The variant of the statsd protocol, which determines how labels are sent."""
+"""The StatsD protocol variant, which determines how labels are encoded."""
 
 
 PACKET_MAX = 1400
-"""Fits into one packet of most networks [bytes]."""
+"""The maximum packet size in bytes, chosen to fit the MTU of most networks."""
 
 FACTOR = 8
-"""Buckets of a histogram from one power of two to the next: the values are off by up to 4.4 %."""
+"""Histogram buckets per power of two, which keeps exported values within 4.4%."""
 
 LABEL_MAX = 100
-"""Longer label values are cut, so that a line fits into a packet [characters]."""
+"""Label values are truncated to this many characters, so that a line fits into a packet."""
 
 NOT_POSITIVE = -(1 << 20)
-"""The index that stands for values of 0 or less. No bucket has it."""
+"""A sentinel bucket index for zero and negative values."""
 
 _UNSAFE = {
     "statsd": re.compile(r"[^\w\-]"),
@@ -55,29 +53,31 @@ _UNSAFE = {
 
 
 class StatsdEncoder:
-    """Returns the lines for one daemon. It remembers what the daemon has got."""
+    """Encodes metrics for one daemon, tracking what it has received in order to send deltas."""
 
     def __init__(self, dialect: Dialect, prefix: str) -> None:
         self._dialect = dialect
         self._prefix = prefix and f"{prefix}."
         self._counters: dict[Key, float] = {}
-        """The value of each counter that was sent last."""
+        """The last value sent for each counter."""
         self._histograms: dict[Key, dict[int, int]] = {}
-        """The same for the buckets of histograms."""
+        """The last bucket counts sent for each histogram."""
         self._new_counters: dict[Key, float] = {}
         self._new_histograms: dict[Key, dict[int, int]] = {}
 
     def mark_sent(self) -> None:
-        """Note that the daemon has got the last lines. Otherwise they are part of the next ones."""
+        """Mark the last `lines` as delivered. Otherwise, their deltas carry over to the next
+        call.
+        """
         self._counters, self._histograms = self._new_counters, self._new_histograms
 
     def lines(self, families: Iterable[Family]) -> Iterator[str]:
-        """Yield what has changed, and all gauges."""
+        """Yield lines for all gauges, and for the counters and histograms that have changed."""
         self._new_counters, self._new_histograms = {}, {}
         for family in families:
             for sample in family.samples:
                 name, tags = self._name_of(family, sample.labels)
-                key = family.name, sample.labels  # Several series may get the same name.
+                key = family.name, sample.labels  # Escaping can give several series the same name.
                 if isinstance(sample.value, Distribution):
                     scale = 1000.0 if family.name.endswith("_seconds") else 1.0
                     yield from self._histogram(key, name, tags, sample.value, scale)
@@ -85,11 +85,11 @@ class StatsdEncoder:
                     yield from self._counter(key, name, tags, sample.value)
                 else:
                     if sample.value < 0.0 and self._dialect != "dogstatsd":
-                        yield f"{name}:0|g{tags}"  # A negative value would be subtracted.
+                        yield f"{name}:0|g{tags}"  # A negative value would be read as a decrement.
                     yield f"{name}:{_number(sample.value)}|g{tags}"
 
     def _name_of(self, family: Family, labels: tuple[str, ...]) -> tuple[str, str]:
-        """Return the name of a series, and its tags at the end of the line."""
+        """Return a series' name and the tag suffix for its lines."""
         unsafe = _UNSAFE[self._dialect]
         pairs = [
             (label, unsafe.sub("_", value[:LABEL_MAX]))
@@ -106,7 +106,7 @@ class StatsdEncoder:
 
     def _counter(self, key: Key, name: str, tags: str, value: float) -> Iterator[str]:
         before = self._counters.get(key, 0.0)
-        # After a reset, all of the value is new.
+        # After a reset, the entire value is the delta.
         change = value - before if value >= before else value
         self._new_counters[key] = value
         if change:
@@ -124,7 +124,7 @@ class StatsdEncoder:
             buckets[NOT_POSITIVE] = distribution.not_positive
         before = self._histograms.get(key, {})
         if any(buckets.get(index, 0) < count for index, count in before.items()):
-            before = {}  # It was reset.
+            before = {}  # The histogram was reset.
         self._new_histograms[key] = buckets
         for index, count in buckets.items():
             change = count - before.get(index, 0)
@@ -135,7 +135,7 @@ class StatsdEncoder:
 
 
 def packets(lines: Iterable[str]) -> Iterator[bytes]:
-    """Join lines to packets of at most `PACKET_MAX`. A longer line is sent alone."""
+    """Pack lines into datagrams of at most `PACKET_MAX` bytes. A longer line is sent on its own."""
     packet = b""
     for line in lines:
         data = line.encode()
@@ -148,29 +148,39 @@ def packets(lines: Iterable[str]) -> Iterator[bytes]:
 
 
 def _number(value: float, digits: int = 0) -> str:
-    """Return a number without an exponent, which some daemons cannot read.
+    """Format a number without an exponent, which some daemons can't parse.
 
     Args:
-        digits: Round to so many digits; 0: not at all.
+        digits: The number of significant digits to round to, or 0 for no rounding.
     """
     text = f"{Decimal(f'{value:.{digits}g}' if digits else repr(value)):f}"
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
 _encoders: dict[tuple[Registry, str, str, str], StatsdEncoder] = {}
-"""By registry, address, dialect and prefix."""
+"""Encoders, keyed by registry, address, dialect and prefix."""
 
 
 class StatsdExporter(PeriodicExporter):
-    """Sends all metrics at intervals, and once more at the end of its block.
+    """A context manager that pushes metrics to a StatsD daemon over UDP.
 
-    A further block for the same daemon continues where the last one has ended.
+    A background thread exports all metrics periodically, and once more when the block exits. A
+    later exporter for the same daemon resumes where this one stopped, so nothing is counted twice.
 
     Args:
-        address: HOST:PORT of the daemon. The name is resolved again each time.
-        prefix: Put before all names.
-        interval: Time between two transfers [s].
-        registry: Default: the metrics of the process.
+        address: The daemon's `HOST:PORT`. The host name is resolved again for each export.
+        dialect: `statsd` (the default), `dogstatsd` or `telegraf`.
+        prefix: A prefix for all metric names, joined to them with a dot. Empty by default.
+        interval: Seconds between exports. Defaults to 5.
+        registry: The registry to export. Defaults to the process-wide one.
+
+    Raises:
+        ValueError: If `dialect` is unknown or `address` is malformed.
+
+    Example:
+        >>> exporter = microos.metrics.StatsdExporter("127.0.0.1:8125", dialect="dogstatsd")
+        >>> with exporter:  # doctest: +SKIP
+        ...     await node.wait_left()
     """
 
     def __init__(
@@ -190,21 +200,21 @@ class StatsdExporter(PeriodicExporter):
         self._encoder = _encoders.setdefault(key, StatsdEncoder(dialect, prefix))
 
     def _send(self, families: list[Family]) -> None:
-        """Send what has changed."""
+        """Send the gauges, and the deltas since the last export."""
         host, port = self._address.host, self._address.port
         family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as connection:
             connection.connect(target)
             for packet in packets(self._encoder.lines(families)):
                 connection.send(packet)
-            # This reports that no process listens at the port.
+            # This detects an ICMP error, which means that nothing is listening on the port.
             fault = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if fault:
                 raise OSError(fault, os.strerror(fault))
         self._encoder.mark_sent()
 
     def _skip(self, families: list[Family]) -> None:
-        """Never send these counts."""
+        """Mark these values as sent without sending them."""
         for _ in self._encoder.lines(families):
             pass
         self._encoder.mark_sent()

@@ -1,10 +1,10 @@
-"""The calls of the whole cluster in the last minutes or hours, added up from reports of all nodes.
+"""Aggregates the nodes' history reports into cluster-wide call statistics.
 
-    Report of each node ─▶ Traffic ─▶ Series, one for each service, endpoint or pair of them
-      30 points                         30 points, with rate, errors and quantiles
+    Report from each node ─▶ ClusterTraffic ─▶ CallSeries per service, endpoint or pair of them
+      30 points                                  30 points, with rate, errors and quantiles
 
-Nodes send their points as they keep them, encoded. The command line and the HTTP application decode
-them and add them up in their own thread, so this does not delay the event loop of a node.
+Nodes send their points still encoded. The CLI and the HTTP application decode and aggregate them in
+their own thread, which keeps that work off the node's event loop.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR
 
 SAMPLE = 10.0
-"""Time between two samples of the metrics of a node [s]."""
+"""Seconds between samples of a node's metrics."""
 
 POINTS = 30
-"""Points of each period."""
+"""The number of data points per period."""
 
 PERIODS = (300, 900, 3600, 21600, 86400)
-"""The times that a node remembers [s]. Each has 30 points, from 10 s to 48 min long."""
+"""The supported time windows, in seconds. Their points range from 10 s to 48 min in length."""
 
 K = TypeVar("K", bound=Hashable)
 
 
 class CallStatistics(msgspec.Struct, array_like=True):
-    """Calls that have ended."""
+    """The error count and latency distribution of a set of completed calls."""
 
     errors: int = 0
     durations: Distribution = msgspec.field(default_factory=lambda: Distribution(factor=FACTOR))
-    """Of all calls, failed ones included [s]."""
+    """The latencies of all calls, including failed ones, in seconds."""
 
     def add(self, other: CallStatistics) -> None:
-        """Add other calls."""
+        """Merge `other` into these statistics."""
         self.errors += other.errors
         self.durations.merge(other.durations)
 
@@ -49,22 +49,22 @@ class CallStatistics(msgspec.Struct, array_like=True):
 
 
 class HistoryPoint(msgspec.Struct, array_like=True):
-    """The work of one process in one period."""
+    """One process's activity during one time interval."""
 
     calls: dict[str, dict[str, CallStatistics]] = {}
-    """By kind and name:
+    """Call statistics, keyed by kind and then by name:
 
     | kind | name |
     |---|---|
-    | `rpc` | the endpoint that the node has called |
-    | `handler` | the service of the node that was called |
-    | `kv`, `commit` | empty: operations of the store, changes of config and locks |
+    | `rpc` | the endpoint that this node called |
+    | `handler` | the local service that handled the call |
+    | `kv`, `commit` | empty; these cover KV store operations, and config and lock changes |
     """
     cpu: float = 0.0
-    """CPU time that the process has used [s]."""
+    """The CPU time that the process used, in seconds."""
 
     def add(self, other: HistoryPoint) -> None:
-        """Add the work of another period."""
+        """Merge another interval's activity into this point."""
         for kind, names in other.calls.items():
             own = self.calls.setdefault(kind, {})
             for name, calls in names.items():
@@ -76,40 +76,52 @@ decode_point: Decoder[HistoryPoint] = Decoder(HistoryPoint)
 
 
 class Report(msgspec.Struct, frozen=True):
-    """The answer of one node."""
+    """One node's contribution to the result of `node.history.read`.
+
+    Example:
+        >>> report = (await node.history.read()).nodes[node.name]
+        >>> report.memory > 0, report.running
+        (True, {})
+    """
 
     version: str
-    """Of microos."""
+    """The version of microos that the node runs."""
     uptime: float
-    """Time since the start of the node [s]."""
+    """Seconds since the node started."""
     memory: int
-    """Resident memory of the process [bytes]."""
+    """The resident memory of the process, in bytes."""
     applied: int
-    """Last entry of the Raft log that is applied."""
+    """The index of the last Raft log entry that the node has applied."""
     running: dict[str, int]
-    """Number of running handlers, by service."""
+    """The number of handlers currently running, keyed by service name."""
     points: list[tuple[int, bytes]]
-    """Beginning in seconds since 1970, and encoded `HistoryPoint`. The newest ones may be shorter."""
+    """Pairs of Unix start time and encoded data point. The newest may cover shorter intervals."""
 
 
 class Reports(msgspec.Struct, frozen=True):
-    """The answers of all nodes."""
+    """The result of `node.history.read`.
+
+    Example:
+        >>> reports = await node.history.read(period=900)
+        >>> len(reports.nodes), reports.missing
+        (1, ())
+    """
 
     time: float
-    """Wall-clock time of the asking node [s]."""
+    """When the reports were collected, as Unix time on the requesting node's clock."""
     clock: float
-    """The same on its monotonic clock, which `Member.since` uses [s]."""
+    """The same instant on that node's monotonic clock, for comparison with `Member.since`."""
     nodes: dict[str, Report]
-    """By name."""
+    """Each node's report, keyed by node name."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer."""
+    """The names of the nodes that didn't respond in time."""
 
 
 class CallSeries:
-    """The calls of each point of a period.
+    """A time series of call statistics.
 
     Args:
-        seconds: Length of each point.
+        seconds: The length of each point, in seconds.
     """
 
     def __init__(self, seconds: list[float]) -> None:
@@ -130,36 +142,36 @@ class CallSeries:
 
     @property
     def error_rate(self) -> float:
-        """Share of the calls that failed. 0..1."""
+        """The fraction of calls that failed, from 0 to 1."""
         return _ratio(self.total.errors, self.total.count)
 
     def quantile(self, fraction: float) -> float:
-        """Return the duration below which this fraction of the calls lies [ms]."""
+        """Return a latency quantile over the whole period, in milliseconds."""
         return _milliseconds(self.total, fraction)
 
     def rates(self) -> list[float]:
-        """Return the rate of each point."""
+        """Return the calls per second at each point."""
         pairs = zip(self.points, self._seconds, strict=True)
         return [_ratio(point.count, seconds) for point, seconds in pairs]
 
     def error_rates(self) -> list[float]:
-        """Return the error rate of each point."""
+        """Return the error rate at each point."""
         return [_ratio(point.errors, point.count) for point in self.points]
 
     def quantiles(self, fraction: float) -> list[float]:
-        """Return a quantile of each point [ms]."""
+        """Return a latency quantile at each point, in milliseconds."""
         return [_milliseconds(point, fraction) for point in self.points]
 
 
 class ClusterTraffic:
-    """The calls of all nodes in one period.
+    """The calls that all nodes made and handled during one period.
 
     Args:
-        is_live: Only cover the last 10 to 20 s, up to now. Otherwise, the newest point counts once
-            it has lasted for 10 s.
+        is_live: If true, cover only the last 10 to 20 seconds, up to the present. Otherwise, the
+            newest point is included once it is 10 seconds old.
 
     Raises:
-        RemoteProtocolError: A report cannot be read.
+        RemoteProtocolError: If a report can't be decoded.
     """
 
     def __init__(self, reports: Reports, period: int, *, is_live: bool = False) -> None:
@@ -180,11 +192,11 @@ class ClusterTraffic:
                     points[position].add(decode_point(point))
 
     def by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
-        """Return the calls with equal keys together.
+        """Group the calls by a key, and return one series per group.
 
         Args:
-            key: Called with the name of the node, and with the kind and the name of calls, as in
-                `HistoryPoint`. None leaves them out.
+            key: Maps a node name, and a kind and name as in `HistoryPoint.calls`, to a group. Calls
+                for which it returns None are skipped.
         """
         found: dict[K, CallSeries] = {}
         for node, position, kind, name, calls in self._all():
@@ -197,16 +209,16 @@ class ClusterTraffic:
         return found
 
     def of(self, kind: str) -> CallSeries:
-        """Return all calls of one kind."""
+        """Return a series of all calls of one kind."""
         found = self.by(lambda node, other, name: kind if other == kind else None)
         return found.get(kind, self.nothing())
 
     def nothing(self) -> CallSeries:
-        """Return a series without calls."""
+        """Return an empty series."""
         return CallSeries(self._seconds)
 
     def cpu(self, node: str) -> list[float]:
-        """Return the share of one processor that a node has used in each point. 0..1."""
+        """Return a node's CPU usage at each point, as a fraction of one core."""
         pairs = zip(self._points.get(node, ()), self._seconds, strict=False)
         return [min(1.0, _ratio(point.cpu, seconds)) for point, seconds in pairs]
 
@@ -219,7 +231,7 @@ class ClusterTraffic:
 
 
 def service_of(endpoint: str) -> str:
-    """Return the service of `service.function`."""
+    """Return the service part of a `service.function` endpoint name."""
     return endpoint.rpartition(".")[0]
 
 

@@ -1,4 +1,4 @@
-"""Health checks, and the health of all services and nodes: `node.monitor`."""
+"""Health checks and monitoring of services and nodes, available as `node.monitor`."""
 
 from typing import TYPE_CHECKING
 

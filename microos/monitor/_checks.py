@@ -1,14 +1,14 @@
-"""Health checks: functions of a service that run at intervals while its node is open.
+"""Health checks: functions that a service runs periodically while its node is open.
 
-    function ─▶ state of the check ─▶ health of the service ─▶ gossip ─▶ routers of all nodes
+    function ─▶ check state ─▶ service health ─▶ gossip ─▶ every node's router
 
 | the function | the check is |
 |---|---|
 | returns None | `passing` |
-| returns a text | `warning` |
-| raises, or takes too long | `critical`; or `warning`, if it was declared with `critical=False` |
+| returns a string | `warning` |
+| raises or times out | `critical`, or `warning` if it was declared with `critical=False` |
 
-`Service.check` declares them. `_cluster/membership/health.py` announces the health of services.
+`Service.check` declares them, and `_cluster/membership/health.py` announces service health.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from microos._cluster.membership.health import HEALTH, Health
 from microos._telemetry.log_record import text_of
 
 NOTE_MAX = 500
-"""Characters of a note. The rest is cut off."""
+"""A check's message is truncated to this many characters."""
 
 JITTER = (0.9, 1.1)
 """Keeps the instances of a service from checking a shared dependency at the same moment."""
 
 
 class HealthCheck(msgspec.Struct, frozen=True):
-    """A declared check. `Service.check` describes the options."""
+    """A declared health check. See `Service.check` for the options."""
 
     service: str
     name: str
@@ -45,28 +45,39 @@ class HealthCheck(msgspec.Struct, frozen=True):
 
 
 BoundCheck = tuple[HealthCheck, Callable[[], Awaitable[Any]]]
-"""A check, and a function that runs it in the right thread."""
+"""A check, paired with a function that runs it in the appropriate thread."""
 
 
 class CheckResult(msgspec.Struct, frozen=True):
-    """The last result of a check."""
+    """The latest result of one health check on one node.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.check
+        ... async def database() -> None: ...
+        >>> (result,) = (await node.monitor.checks(service="stock")).checks
+        >>> result.service, result.name, result.node == node.name
+        ('stock', 'database', True)
+    """
 
     service: str
+    """The service that declared the check."""
     name: str
+    """The name of the check."""
     node: str
-    """The name of its node."""
+    """The name of the node that ran the check."""
     state: Literal["unknown", "passing", "warning", "critical"] = "unknown"
-    """`unknown` until the first result."""
+    """The state of the check, which is `unknown` until it has a first result."""
     note: str = ""
-    """The returned text, or that of the error."""
+    """The string that the check returned, or its error message, up to 500 characters."""
     time: float = 0.0
-    """When the last run began [s since 1970]."""
+    """When the latest run started, as Unix time."""
     duration: float = 0.0
-    """Of the last run [s]."""
+    """How long the latest run took, in seconds."""
 
 
 class CheckFailed(msgspec.Struct, frozen=True):
-    """A check gave a warning, or has failed."""
+    """A health check changed to `warning` or `critical`."""
 
     _logged_as = ("warning", "check_failed")
 
@@ -76,7 +87,7 @@ class CheckFailed(msgspec.Struct, frozen=True):
 
 
 class CheckPassed(msgspec.Struct, frozen=True):
-    """A check passes again."""
+    """A health check recovered."""
 
     _logged_as = ("info", "check_passed")
 
@@ -84,10 +95,10 @@ class CheckPassed(msgspec.Struct, frozen=True):
 
 
 class CheckRunner:
-    """Runs the checks of one node.
+    """Runs a node's health checks.
 
     Args:
-        name: Of the node.
+        name: The node's name.
     """
 
     def __init__(self, kernel: Kernel, name: str, checks: Sequence[BoundCheck]) -> None:
@@ -97,7 +108,7 @@ class CheckRunner:
         self.add(checks)
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
-        """Run further checks, from now on or from the start of the node."""
+        """Schedule more checks. If the node hasn't started yet, they start when it does."""
         tasks = self._kernel.tasks
         start = tasks.spawn if tasks.has_started else tasks.on_start
         for each in checks:
@@ -106,7 +117,7 @@ class CheckRunner:
             start(running.repeat)
 
     def results(self) -> list[CheckResult]:
-        """Return the last result of each check."""
+        """Return the latest result of each check."""
         return [running.result for running in self._running]
 
     def _announce(self) -> None:
@@ -119,10 +130,10 @@ class CheckRunner:
 
 
 class _RunningCheck:
-    """Repeats one check, and keeps its last result.
+    """Runs one check periodically and holds its latest result.
 
     Args:
-        changed: Called when the state of the check has changed.
+        changed: Called whenever the check's state changes.
     """
 
     def __init__(
@@ -140,21 +151,21 @@ class _RunningCheck:
         self._observe = kernel.runtime.observe
         self._random = kernel.runtime.random(f"check {check.service}.{check.name}")
         self._failures = 0
-        """In a row."""
+        """The number of consecutive failures."""
         self.result = CheckResult(check.service, check.name, node)
 
     async def repeat(self) -> None:
-        """Run the check at its interval, from start to start, until cancelled."""
+        """Run the check until cancelled. The interval is measured from the start of each run."""
         while True:
             began = self._clock.now()
             await self._run_once()
             await self._clock.sleep_until(began + jittered(self._check.every, JITTER, self._random))
 
     async def _run_once(self) -> None:
-        """Run the check, and record its result or its timeout.
+        """Run the check once, and record its result or a timeout.
 
-        A thread cannot be cancelled, so this waits until it has ended. The function never runs
-        twice at the same time.
+        A thread can't be cancelled, so after a timeout this still waits for it to finish. Runs of
+        the same check therefore never overlap.
         """
         began, time = self._clock.now(), self._clock.wall()
         scope, is_recorded = trio.CancelScope(), False
@@ -180,12 +191,12 @@ class _RunningCheck:
             stop_timer()
 
     def _record(self, found: object, time: float, duration: float) -> None:
-        """Keep a result.
+        """Update the check's state from the outcome of a run.
 
         Args:
-            found: What the function has returned, or its exception.
-            time: When the run began [s since 1970].
-            duration: Of the run [s].
+            found: The function's return value, or the exception that it raised.
+            time: When the run started, as Unix time.
+            duration: How long the run took, in seconds.
         """
         check, before = self._check, self.result.state
         if found is None or isinstance(found, str):
@@ -195,7 +206,7 @@ class _RunningCheck:
             if not isinstance(found, Exception):
                 kind = type(found).__name__
                 found = TypeError(
-                    f"the check returned a value of type {kind}; return None or a text"
+                    f"the check returned a value of type {kind}; return None or a string"
                 )
             self._failures += 1
             note = text_of(found) or type(found).__name__

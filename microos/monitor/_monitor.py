@@ -1,10 +1,7 @@
-"""`node.monitor`: the health of services and nodes, and the figures of their processes.
+"""Implements `node.monitor`: the health of services and nodes, and their resource usage.
 
-    for found in node.monitor.services():
-        print(found.service, found.health)
-
-Services and nodes are read from the announcements of all members, without any request. Checks
-and statistics are kept by their own node, so these methods ask all nodes.
+Service and node health is read locally from what members announce by gossip. Check results and
+statistics stay on the node that produced them, so those methods query every node.
 """
 
 from __future__ import annotations
@@ -34,142 +31,219 @@ from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
 
 CHECKS = "microos.checks"
-"""Endpoint of every node: returns a list of `CheckResult`."""
+"""The internal endpoint that returns a node's `CheckResult` list."""
 
 USAGE = "microos.usage"
-"""Endpoint of every node: returns its `Usage`."""
+"""The internal endpoint that returns a node's `Usage`."""
 
 REFUSALS = "microos.refusals"
-"""Endpoint of every node: returns what it has refused, and how often."""
+"""The internal endpoint that returns the requests that a node has denied, with their counts."""
 
 DROPPED = (CANCELLED, "UncertainError")
-"""Outcomes of a handler whose caller did not learn the result."""
+"""Handler outcomes for which the caller never received a result."""
 
 
 UNHEARD_PERIODS = 10
-"""Further periods without a probe, because members also probe others and lose messages."""
+"""Extra probe periods to allow, since members also probe others and messages get lost."""
 
 
 class FoundChecks(msgspec.Struct, frozen=True):
-    """The answer to `node.monitor.checks`."""
+    """The result of `node.monitor.checks`.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.check
+        ... async def database() -> None: ...
+        >>> found = await node.monitor.checks()
+        >>> [check.name for check in found.checks], found.missing
+        (['database'], ())
+    """
 
     checks: list[CheckResult]
-    """Sorted by service, name and node."""
+    """The check results, sorted by service, check name and node."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer."""
+    """The names of the nodes that didn't respond in time."""
 
 
 class ServiceHealth(msgspec.Struct, frozen=True):
-    """The health of all instances of a service."""
+    """The aggregate health of a service's instances, as returned by `node.monitor.services`.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> await node.wait_ready()
+        >>> node.monitor.services()
+        (ServiceHealth(service='stock', health='passing', passing=1, warning=0, critical=0),)
+    """
 
     service: str
+    """The service name."""
     health: Health
-    """The worst of its instances."""
+    """The health of its least healthy instance."""
     passing: int
-    """Number of instances with this health, like the next two."""
+    """The number of instances whose health is `passing`."""
     warning: int
+    """The number of instances whose health is `warning`."""
     critical: int
+    """The number of instances whose health is `critical`."""
 
 
 class NodeHealth(msgspec.Struct, frozen=True):
-    """The state of a member."""
+    """The state of one member, as returned by `node.monitor.nodes`.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> await node.wait_ready()
+        >>> (member,) = node.monitor.nodes()
+        >>> member.name == node.name, member.services
+        (True, {'stock': 'passing'})
+    """
 
     name: str
+    """The node's name."""
     node: str
-    """Its id."""
+    """The node ID."""
     state: str
     """`starting`, `ready`, `draining`, `left`, `suspect` or `dead`."""
     since: float
-    """When this state began [s since 1970]."""
+    """When the member entered this state, as Unix time."""
     services: dict[str, str]
-    """Its services and their health, as it has last announced them."""
+    """Maps the member's services to their health, as of its latest announcement."""
 
 
 class HandlerUsage(msgspec.Struct, frozen=True):
-    """The calls of an endpoint that a node has answered since its start."""
+    """Statistics for the calls that a node has handled on one endpoint since it started.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def take(item: str) -> None: ...
+        >>> await node.call(take, "book")
+        >>> (usage,) = (await node.monitor.statistics()).nodes
+        >>> [(each.endpoint, each.count, each.errors) for each in usage.handlers]
+        [('stock.take', 1, 0)]
+    """
 
     endpoint: str
+    """The endpoint name, `service.function`."""
     count: int
+    """The total number of calls, including failed and dropped ones."""
     errors: int
-    """Calls whose handler has raised an error."""
+    """The number of calls whose handler raised an exception."""
     dropped: int
-    """Calls whose caller did not learn the result, for example because its time was over."""
+    """The number of calls whose caller never got a result, for example after a timeout."""
     mean: float
-    """Duration [s], like the next two."""
+    """The mean duration, in seconds."""
     deviation: float
+    """The standard deviation of the duration, in seconds."""
     p95: float
+    """The 95th percentile of the duration, in seconds."""
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """The use of resources by the process of a node. Values that the system lacks are 0."""
+    """The resource usage of a node's process. Values that the platform doesn't provide are 0.
+
+    Example:
+        >>> (usage,) = (await node.monitor.statistics()).nodes
+        >>> usage.node == node.name, usage.memory > 0
+        (True, True)
+    """
 
     node: str
-    """The name of the node."""
+    """The node's name."""
     cpu: float
-    """Processor time since the start of the process [s]."""
+    """The CPU time used since the process started, in seconds."""
     memory: int
-    """[bytes]"""
+    """The resident memory, in bytes."""
     threads: int
+    """The number of threads."""
     open_files: int
+    """The number of open file descriptors, including sockets."""
     loop_delay: float
-    """99 % of the measured delays of the event loop are shorter [s]."""
+    """The 99th percentile of event loop lag, in seconds."""
     gc_pause: float
-    """Total duration of all garbage collections [s]."""
+    """The total time spent in garbage collection, in seconds."""
     handlers: list[HandlerUsage]
-    """By endpoint."""
+    """Statistics for each endpoint, sorted by endpoint name."""
     files_max: int = 0
-    """Most files that the process may open."""
+    """The limit on open file descriptors."""
     disk_free: float = 0.0
-    """Free space in the data directory [bytes]."""
+    """The free space available to the data directory, in bytes."""
     disk_size: float = 0.0
-    """Size of its file system [bytes]. 0: the node has no data directory."""
+    """The size of the data directory's file system in bytes, or 0 without a data directory."""
     version: str = ""
-    """Of microos."""
+    """The version of microos that the node runs."""
     time: float = 0.0
-    """The wall clock of the node [s since 1970]."""
+    """The node's wall clock, as Unix time."""
     reason: str = ""
-    """Why the node cannot serve; empty if it can."""
+    """Why the node isn't ready, or an empty string if it is."""
     unheard: tuple[str, ...] = ()
-    """Names of living members from which this node hears nothing. Other members reach them."""
+    """The names of members that other nodes can reach, but from which this one receives nothing."""
 
 
 class FoundUsage(msgspec.Struct, frozen=True):
-    """The answer to `node.monitor.statistics`."""
+    """The result of `node.monitor.statistics`.
+
+    Example:
+        >>> found = await node.monitor.statistics()
+        >>> len(found.nodes), found.missing
+        (1, ())
+    """
 
     nodes: list[Usage]
-    """Sorted by name."""
+    """The usage of each node, sorted by node name."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer."""
+    """The names of the nodes that didn't respond in time."""
 
 
 class Refusal(AccessDenied, frozen=True):
-    """Something that nodes have refused, or would have if the rules were enforced."""
+    """A kind of request that nodes have denied, or would deny if the policy were enforced.
+
+    Example:
+        >>> for denial in (await node.monitor.denials()).denials:
+        ...     print(denial.count, denial.account, denial.resource, denial.enforced)
+    """
 
     count: int
-    """How often, since these nodes have started."""
+    """How many times it has occurred since the reporting nodes started."""
     last: float
-    """When it happened last [s since 1970]."""
+    """When it last occurred, as Unix time."""
 
 
 class FoundRefusals(msgspec.Struct, frozen=True):
-    """The answer to `node.monitor.refusals`."""
+    """The result of `node.monitor.denials`.
+
+    Example:
+        >>> found = await node.monitor.denials()
+        >>> found.denials, found.missing
+        ([], ())
+    """
 
     refusals: list[Refusal]
-    """The most frequent one first."""
+    """The denials, most frequent first."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer."""
+    """The names of the nodes that didn't respond in time."""
 
 
 class Readiness(msgspec.Struct, frozen=True):
-    """Whether a node should get requests."""
+    """The result of a readiness probe."""
 
     reason: str
-    """Why not; empty if it should."""
+    """Why the node shouldn't receive traffic, or an empty string if it is ready."""
     checks: list[CheckResult]
 
 
 class Monitor(Handle):
-    """`node.monitor`."""
+    """Health and resource monitoring for the cluster, available as `node.monitor`.
+
+    The coroutine methods only read, so they are safe to cancel.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> await node.wait_ready()
+        >>> for service in node.monitor.services():
+        ...     print(service.service, service.health)
+        stock passing
+    """
 
     def __init__(
         self, kernel: Kernel, name: str, discovery: Discovery, checks: Sequence[BoundCheck]
@@ -184,9 +258,9 @@ class Monitor(Handle):
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
-        """Return the health of all known services, sorted by name. No I/O.
+        """Return the health of every known service, sorted by name, without any I/O.
 
-        A service whose nodes have all died is critical.
+        A service whose nodes have all died is reported as critical.
         """
         found = {name: self._health(name) for name in self._discovery.services()}
         for node in self.nodes():
@@ -201,9 +275,9 @@ class Monitor(Handle):
         return ServiceHealth(service, worst, *(found.count(each) for each in HEALTH))
 
     def nodes(self) -> tuple[NodeHealth, ...]:
-        """Return the state of all members including this node, sorted by name. No I/O.
+        """Return the state of every member, including this node, sorted by name, without any I/O.
 
-        Members remember a dead node and its services for a day (`gossip.reconnect_timeout`).
+        A dead node and its services remain listed for a day (`gossip.reconnect_timeout`).
         """
         clock = self._kernel.runtime.clock
         started = clock.wall() - clock.now()
@@ -211,14 +285,15 @@ class Monitor(Handle):
         return tuple(sorted(found, key=lambda node: (node.name, node.node)))
 
     async def checks(self, *, service: str = "", timeout: float = 1.0) -> FoundChecks:
-        """Ask all nodes for the last results of their checks.
+        """Return the latest health check results from all nodes.
 
         Args:
-            service: Only its checks.
-            timeout: Nodes that answer later are named in `missing` [s].
+            service: Only return the checks of this service. By default, all are returned.
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
 
         Raises:
-            ValueError: No node has the service.
+            ValueError: If no node hosts `service`.
         """
         nodes = nodes_serving(self._discovery, service)
         answers, missing = await call_all(
@@ -234,20 +309,22 @@ class Monitor(Handle):
         return FoundChecks(checks, missing)
 
     async def statistics(self, *, timeout: float = 1.0) -> FoundUsage:
-        """Ask all nodes for the use of their processes, and for the calls that they have answered.
+        """Return the resource usage and handler statistics of all nodes.
 
         Args:
-            timeout: Nodes that answer later are named in `missing` [s].
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
         """
         answers, missing = await call_all(self._kernel, USAGE, b"", Usage, timeout)
         nodes = [msgspec.structs.replace(answers[name], node=name) for name in sorted(answers)]
         return FoundUsage(nodes, missing)
 
     async def refusals(self, *, timeout: float = 1.0) -> FoundRefusals:
-        """Ask all nodes what they have refused, or would have if the rules were enforced.
+        """Return the requests that nodes have denied, or would deny if the policy were enforced.
 
         Args:
-            timeout: Nodes that answer later are named in `missing` [s].
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
         """
         answers, missing = await call_all(
             self._kernel, REFUSALS, b"", list[tuple[AccessDenied, tuple[int, float]]], timeout
@@ -265,16 +342,16 @@ class Monitor(Handle):
         return FoundRefusals(refusals, missing)
 
     def _readiness(self) -> Readiness:
-        """Return whether this node should get requests, with the results of its checks. No I/O.
+        """Return whether this node should receive traffic, along with its check results.
 
-        A node is ready once it holds its data (`Node.wait_ready`), unless a check fails or it is
-        stopping.
+        A node is ready once it holds its data (`Node.wait_ready`), unless a check is critical or
+        the node is stopping. This performs no I/O.
         """
         phase, checks = self._kernel.members.health.phase, self._checks.results()
         failed = (
-            f"the check {result.service}.{result.name} fails: {result.note}"
+            f"health check {result.service}.{result.name} is failing: {result.note}"
             for result in checks
-            # The calls of this node use a database through another node while this one cannot.
+            # If this node can't reach a database, its queries go through another node.
             if result.state == "critical" and not result.service.startswith("db.")
         )
         if phase == "starting":
@@ -309,10 +386,10 @@ class Monitor(Handle):
         return encode(usage)
 
     def _unheard(self) -> tuple[str, ...]:
-        """Return the members to which the connection fails, in one direction at least.
+        """Return the names of the members whose link to this node is broken in either direction.
 
-        Two members hear from each other at each probe. A member probes all others in turn, in every
-        third of its periods.
+        Every probe is an exchange in both directions, and a member probes the others round-robin in
+        every third probe period.
         """
         kernel = self._kernel
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
@@ -326,7 +403,7 @@ def _node_health(member: GossipMember, started: float) -> NodeHealth:
     """Return the state of a member.
 
     Args:
-        started: When the clock of this node was 0 [s since 1970].
+        started: The Unix time at which this node's monotonic clock read 0.
     """
     health = health_of(member)
     is_alive = member.state is MemberState.ALIVE
@@ -340,7 +417,7 @@ def _node_health(member: GossipMember, started: float) -> NodeHealth:
 
 
 def services_of(member: GossipMember) -> dict[str, str]:
-    """Return the services of a member and their health, as it has last announced them."""
+    """Return a member's services and their health, as of its latest announcement."""
     try:
         records = decode_record(member.record) if member.record else ()
     except RemoteProtocolError:
@@ -371,10 +448,10 @@ def _usage(node: str, families: dict[str, Family]) -> Usage:
 
 
 def _handlers(durations: Family) -> Iterator[HandlerUsage]:
-    """Yield the figures of each endpoint.
+    """Yield the statistics for each endpoint.
 
     Args:
-        durations: Has the labels `endpoint` and `outcome`.
+        durations: The handler latency histogram, with the labels `endpoint` and `outcome`.
     """
     totals: dict[str, Distribution] = {}
     counts: Counter[tuple[str, str]] = Counter()

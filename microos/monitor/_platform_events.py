@@ -1,4 +1,4 @@
-"""Publishes what happens in the cluster as durable events, each once.
+"""Publishes changes in the cluster as durable events, each of them once.
 
 | topic | value | key |
 |---|---|---|
@@ -11,16 +11,17 @@
 | `microos.lock.lost` | `name`, `namespace`, `node`, `token` | name |
 | `microos.breaker.opened` | `endpoint`, `node`, `by` | endpoint |
 
-`node` and `by` are names of nodes.
+`node` and `by` are node names.
 
-Each node publishes the facts about itself: that it has joined or leads, the state of its services,
-and its circuit breakers. All nodes notice the other facts, and the leader publishes them:
+Each node publishes the events about itself: joining, becoming the leader, and changes to its
+services and circuit breakers. All nodes observe the remaining events, but only the leader publishes
+them:
 
-    fact ─▶ queue of each node ─▶ on the leader: published
-                               ─▶ on the others: forgotten after a minute
+    event ─▶ each node's queue ─▶ on the leader: published
+                               ─▶ on the others: discarded after a minute
 
-So a new leader publishes the facts of the last minute again. Their ids are equal on all nodes, and
-the log stores an event with a known id only once.
+A new leader therefore republishes the events of the last minute. That is harmless because their IDs
+are the same on all nodes, and the log deduplicates events by ID.
 """
 
 from __future__ import annotations
@@ -47,26 +48,28 @@ from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
 
 START_PAUSE = 1.0
-"""After a node has joined, it has more important work for this time [s]."""
+"""Seconds to hold back events after joining, while the node has more important work to do."""
 
 PAUSE = 0.1
-"""Facts that are noticed within this time are published together [s]. Otherwise each change of the
-config would cost a second write to the log."""
+"""Events that occur within this many seconds are batched. Otherwise, every config change would cost
+a second write to the Raft log.
+"""
 
 TOGETHER = 50
-"""Maximum number of facts that are published together. A program may change the config thousands of
-times per second, and the events must not slow it down."""
+"""The maximum number of events per batch. An application may change the config thousands of times
+per second, and publishing the events must not slow it down.
+"""
 
 KEPT = 60.0
-"""How long a fact may wait until it is published [s]."""
+"""Seconds that an event may stay queued before it is discarded."""
 
 FACTS_MAX = 1000
-"""Facts that wait. Beyond it, the oldest are dropped."""
+"""The capacity of the queue. When it is full, the oldest event is dropped."""
 
 
 class _PlatformEvent(msgspec.Struct, frozen=True):
     noticed: float
-    """[s]"""
+    """When the event was observed, on the node's monotonic clock."""
     is_own: bool
     """Whether only this node publishes it."""
     topic: str
@@ -76,10 +79,10 @@ class _PlatformEvent(msgspec.Struct, frozen=True):
 
 
 class PlatformEvents:
-    """Notices what happens in the cluster, and publishes it.
+    """Observes changes in the cluster and publishes them as events.
 
     Args:
-        name: The name of this node.
+        name: This node's name.
     """
 
     def __init__(self, kernel: Kernel, events: Events, name: str) -> None:
@@ -92,9 +95,9 @@ class PlatformEvents:
         self._ready = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
         self._services: dict[str, str] = {}
-        """The services of this node that have appeared, and their health."""
+        """The local services that have been announced so far, and their health."""
         self._numbers = count(1)
-        """Of own facts."""
+        """Sequence numbers for the IDs of events that only this node publishes."""
         kernel.members.on_change(self._members_changed)
         kernel.telemetry.follow(NodeReady, self._joined)
         kernel.telemetry.follow(BecameLeader, self._leads)
@@ -107,10 +110,10 @@ class PlatformEvents:
     # Publishing.
 
     def _add(self, topic: str, key: str, value: dict[str, Any], id: str = "") -> None:
-        """Publish a fact soon.
+        """Queue an event for publishing.
 
         Args:
-            id: Equal on all nodes. Empty: only this node publishes it.
+            id: An ID that all nodes agree on, or an empty string if only this node publishes it.
         """
         if len(self._facts) >= FACTS_MAX:
             self._facts.popleft()
@@ -147,7 +150,7 @@ class PlatformEvents:
             self._kernel.runtime.counters["events.platform_lost"] += len(facts)
 
     def _take(self) -> list[_PlatformEvent]:
-        """Take the facts that this node publishes now."""
+        """Dequeue the next batch of events that this node is responsible for."""
         leads, since = self._kernel.log.leads(), self._clock.now() - KEPT
         while self._facts and self._facts[0].noticed < since:
             dropped = self._facts.popleft()
@@ -160,7 +163,7 @@ class PlatformEvents:
         self._facts = others
         return taken
 
-    # Facts about this node.
+    # Events about this node.
 
     def _joined(self, _: NodeReady) -> None:
         self._ready.set()
@@ -172,7 +175,7 @@ class PlatformEvents:
         self._add("leader.changed", "", {"node": self._name, "term": note.term})
 
     def _services_changed(self, member: GossipMember) -> None:
-        """Compare the services of this node, and their health, with those before."""
+        """Queue events for any changes to this node's services or their health."""
         if not self._ready.is_set():
             return
         before, self._services = self._services, services_of(member)
@@ -193,7 +196,7 @@ class PlatformEvents:
             value = {"endpoint": note.endpoint, "node": self._name_of(note.node), "by": self._name}
             self._add("breaker.opened", note.endpoint, value)
 
-    # Facts that all members notice.
+    # Events that all members observe.
 
     def _members_changed(self) -> None:
         before = self._members
@@ -204,7 +207,8 @@ class PlatformEvents:
                 continue
             if node_id == self._kernel.node_id:
                 self._services_changed(member)
-            elif old is not None and old.boot == member.boot:  # A new process announces itself.
+            # After a restart, the node announces itself.
+            elif old is not None and old.boot == member.boot:
                 was_here, is_here = (
                     old.state <= MemberState.SUSPECT,
                     member.state <= MemberState.SUSPECT,
@@ -216,7 +220,7 @@ class PlatformEvents:
                     self._moved(member, "joined", "appeared", f"{node_id}.{old.incarnation}")
 
     def _moved(self, member: GossipMember, kind: str, kind_of_services: str, id: str) -> None:
-        """Report that a member and its services are gone, or that they are back."""
+        """Queue the events for a member and its services disappearing or returning."""
         self._add(f"member.{kind}", member.name, _about(member), id)
         for service in services_of(member):
             value = {"service": service, "node": member.name}
@@ -240,7 +244,7 @@ class PlatformEvents:
         self._add_from_log("ring.changed", "", value, event.revision)
 
     def _lock_lost(self, event: LockLost) -> None:
-        if event.token:  # Else it was only waited for.
+        if event.token:  # Without a token, the lock was requested but never held.
             value = {
                 "name": event.name,
                 "namespace": event.namespace,
@@ -250,7 +254,7 @@ class PlatformEvents:
             self._add_from_log("lock.lost", event.name, value, event.token)
 
     def _add_from_log(self, topic: str, key: str, value: dict[str, Any], id: int) -> None:
-        # A node that starts applies old entries. The leader of that time has published them.
+        # A starting node replays old entries, whose events an earlier leader has published.
         if self._ready.is_set():
             self._add(topic, key, value, f"{id:x}")
 

@@ -1,9 +1,9 @@
-"""Records what happens for one request, on all nodes that take part in it.
+"""Distributed tracing: follow a request across all the nodes that handle it.
 
     with microos.span("checkout", order=order.id) as span:
         span.event("paid")
 
-`node.trace` searches the stored traces.
+Use `node.trace` to search and read traces.
 """
 
 from typing import TYPE_CHECKING

@@ -1,9 +1,9 @@
-"""Sends the spans of stored traces to a Zipkin server or an OpenTelemetry collector.
+"""Exports stored traces to a Zipkin server or an OpenTelemetry collector.
 
-Another thread sends them, so that a slow or missing server delays nothing. It repeats a transfer
-while the server cannot be reached, and drops the spans that do not fit into its queue.
+A background thread sends them, so a slow or unreachable server doesn't delay the node. The thread
+retries failed exports, and spans that don't fit into its queue are dropped.
 
-Source: the JSON of Zipkin's API v2.
+Source: the JSON format of Zipkin's API v2.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from microos.settings import TraceSettings
 from microos.trace._traces import TraceExporter
 
 TRACES_MAX = 1000
-"""Traces that wait for the server."""
+"""The capacity of the export queue, in traces."""
 
 TIMEOUT = 10.0
-"""Longest wait for the server [s]."""
+"""The timeout for each export request, in seconds."""
 
 ATTEMPTS_MAX = 5
 """Attempts per trace. They are limited because a server may reject a trace permanently."""
@@ -36,14 +36,14 @@ ZIPKIN_KINDS = {
     "publish": "PRODUCER",
     **{kind.lower(): kind for kind in ("CLIENT", "SERVER", "PRODUCER", "CONSUMER")},
 }
-"""By kind of our spans, and of those of OpenTelemetry."""
+"""Maps microos and OpenTelemetry span kinds to Zipkin's."""
 
 Send = Callable[[Sequence[Span]], None]
-"""Sends spans, or raises an exception."""
+"""A function that exports spans, and raises an exception on failure."""
 
 
 def zipkin_json(spans: Sequence[Span]) -> bytes:
-    """Return spans in the format of Zipkin."""
+    """Encode spans as Zipkin JSON."""
     return msgspec.json.encode([_zipkin_span(span) for span in spans])
 
 
@@ -75,7 +75,7 @@ def _post_to_zipkin(url: str, spans: Sequence[Span]) -> None:
 
 
 class ExportFailed(msgspec.Struct, frozen=True):
-    """A server does not accept traces. They are sent again, and dropped after some attempts."""
+    """A trace export failed. It is retried up to `ATTEMPTS_MAX` times and then dropped."""
 
     _logged_as = ("warning", "export_failed")
 
@@ -103,7 +103,7 @@ def exporters_of(
         send = partial(_post_to_zipkin, settings.zipkin)
         found.append(start_exporter(settings.zipkin, send, observe))
     if settings.otlp:
-        from microos.trace._otel import to_otlp  # Imported here because it needs an extra.
+        from microos.trace._otel import to_otlp  # Deferred because it needs the `otel` extra.
 
         found.append(start_exporter(settings.otlp, to_otlp(settings.otlp, TIMEOUT), observe))
     return found

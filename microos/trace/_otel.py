@@ -1,10 +1,8 @@
-"""Connects traces with OpenTelemetry (extra `otel`).
+"""The OpenTelemetry integration for traces, which requires the `otel` extra.
 
-    from microos.trace import otel
-    otel.bridge_opentelemetry()
-
-Afterwards, the spans of all its instrumentation in this process, such as for FastAPI or SQLAlchemy,
-belong to the same traces as those of microos, and `microos trace` shows them.
+After `microos.trace.bridge_opentelemetry()`, spans from OpenTelemetry instrumentation in this
+process, such as that for FastAPI or SQLAlchemy, join the same traces as microos's own spans and
+appear in `microos trace`.
 """
 
 from __future__ import annotations
@@ -40,26 +38,28 @@ KINDS = {
 
 
 def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
-    """Let OpenTelemetry and microos record one trace. Call it once, when the program starts.
+    """Combine OpenTelemetry spans and microos spans into the same traces.
+
+    Call this once, at startup. It requires the `otel` extra.
 
     Args:
-        provider: Default: the global one.
+        provider: The OpenTelemetry SDK's `TracerProvider`. Defaults to the global one.
 
     Raises:
-        TypeError: The program has not set a global provider yet.
+        TypeError: If no provider is given and the application hasn't set a global one.
     """
     chosen = provider or trace.get_tracer_provider()
     if not isinstance(chosen, TracerProvider):
         raise TypeError(
             "OpenTelemetry has no TracerProvider yet, so it records nothing; call "
-            "opentelemetry.trace.set_tracer_provider before, or pass a provider"
+            "opentelemetry.trace.set_tracer_provider first, or pass a provider"
         )
     chosen.add_span_processor(_OtelSpanProcessor())
     recorder.joined = _OtelTracer()
 
 
 class _OtelTracer:
-    """Exchanges the current span between microos and OpenTelemetry."""
+    """Keeps the current span in sync between microos and OpenTelemetry."""
 
     def parent(self) -> RemoteParent | None:
         found = trace.get_current_span().get_span_context()
@@ -79,10 +79,10 @@ class _OtelTracer:
 
 
 class _OtelSpanProcessor(SpanProcessor):
-    """Adds the spans of OpenTelemetry to those of the node."""
+    """Copies OpenTelemetry spans into the node's recorder."""
 
     def on_end(self, span: ReadableSpan) -> None:
-        """Record a span that has ended."""
+        """Record a finished span."""
         found = span.get_span_context()
         if not recorder.recorders or found is None or not span.start_time or not span.end_time:
             return
@@ -109,7 +109,7 @@ def _context_of(trace_id: str, span_id: str, *, is_sampled: bool = True) -> Span
 
 
 def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
-    """Return a function that sends spans to a collector."""
+    """Return a function that exports spans to an OTLP collector."""
     exporter = OTLPSpanExporter(url, timeout=timeout)
 
     def send(spans: Sequence[Span]) -> None:
@@ -120,7 +120,7 @@ def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
 
 
 def _readable(span: Span) -> ReadableSpan:
-    """Return a span as the exporters of OpenTelemetry take it."""
+    """Convert a span to the type that OpenTelemetry exporters expect."""
     resource = {"service.name": span.service or span.node, "service.instance.id": span.node}
     fields: Mapping[str, Any] = {k: v for k, v in span.fields.items() if v is not None}
     return ReadableSpan(

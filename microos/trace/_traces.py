@@ -1,13 +1,10 @@
-"""`node.trace`: what happened for one request, on all nodes that took part in it.
+"""Implements `node.trace`, which stores, searches and reads distributed traces.
 
-    found = await node.trace.search(service="shop", failed=True)
-    trace = await node.trace.read(found.traces[0].id)
+    spans in memory ── retained trace IDs ─▶ first replica owner ── queries all nodes ─▶ KV store
 
-    spans in memory ── ids of the traces to keep ─▶ first owner of the id ── asks all nodes ─▶ store
-
-Every node has its newest spans in memory, so `read` finds each trace for a while. Failed, slow and
-sampled traces are stored for an hour. The first owner of the trace's key in the ring collects them,
-so that each is stored and exported once.
+Every node buffers its most recent spans in memory, so `read` can find any trace for a while.
+Failed, slow and sampled traces are also stored for an hour. Only the first replica owner of the
+trace's key collects its spans, so that each trace is stored and exported once.
 """
 
 from __future__ import annotations
@@ -45,34 +42,34 @@ from microos.settings import TraceSettings
 BUCKET = "microos.traces"
 
 SPANS = "microos.spans"
-"""Endpoint of every node: returns the spans in its memory of some traces."""
+"""The internal endpoint that returns a node's buffered spans for a list of trace IDs."""
 
 KEEP = "microos.traces.keep"
-"""Endpoint of every node: stores some traces."""
+"""The internal endpoint that asks a node to collect and store traces."""
 
 LIST = "microos.traces.list"
-"""Endpoint of every node: remembers that a trace is stored."""
+"""The internal endpoint that adds a stored trace to a node's search index."""
 
 SEARCH = "microos.traces.search"
-"""Endpoint of every node: returns the traces that match a `TraceQuery`."""
+"""The internal endpoint that returns the traces that match a `TraceQuery`."""
 
 FORGET = "microos.traces.forget"
-"""Endpoint of every node: deletes a trace from its memory."""
+"""The internal endpoint that deletes a trace from a node's memory."""
 
 TOGETHER = 20
-"""Traces for which the nodes are asked at once."""
+"""The number of traces whose spans are collected in a single request."""
 
 SETTLE = 1.0
-"""Time for the last spans of a trace to end, before it is stored [s]."""
+"""Seconds to wait for a trace's remaining spans to finish before storing it."""
 
 RETRY = 10.0
-"""Pause between two attempts to store a trace [s]."""
+"""Seconds between attempts to store a trace."""
 
 RETRY_FOR = 120.0
-"""Traces that could not be stored for so long are lost [s]."""
+"""A trace that still can't be stored after this many seconds is dropped."""
 
 TIMEOUT = 2.0
-"""For each of these requests [s]."""
+"""The timeout for these internal requests, in seconds."""
 
 
 TraceExporter = BackgroundSender[Sequence[Span]]
@@ -80,46 +77,76 @@ TraceExporter = BackgroundSender[Sequence[Span]]
 
 
 class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A trace without its spans."""
+    """A trace search result, which describes a trace without including its spans.
+
+    Example:
+        >>> with microos.span("invoice"):
+        ...     pass
+        >>> summary = (await node.trace.search(text="invoice")).traces[0]
+        >>> summary.name, summary.error, len(summary.id)
+        ('invoice', '', 32)
+    """
 
     id: str
+    """The trace ID, to pass to `node.trace.read`."""
     name: str
-    """Of its first span."""
+    """The name of the root span."""
     service: str
+    """The service of the root span."""
     node: str
+    """The name of the node that recorded the root span."""
     time: float
-    """When it began, by the node's wall clock [s]."""
+    """The start time, as Unix time on the root node's clock."""
     duration: float
-    """[s]"""
+    """The duration of the root span, in seconds."""
     error: str = ""
-    """Of its first span. A request may succeed although a part of it has failed."""
+    """The root span's error, if any. A request can succeed even though a child span failed."""
     services: tuple[str, ...] = ()
-    """Those that took part. If it is not stored, only the first two."""
+    """The services involved. Unless the trace is stored, only the first two are known."""
     spans: int = 0
-    """Their number, if it is stored."""
+    """The number of spans, or 0 if the trace isn't stored."""
 
 
 class Trace(msgspec.Struct, frozen=True):
-    """The answer to `node.trace.read`."""
+    """A trace with all of its spans, as returned by `node.trace.read`.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> with microos.span("order"), microos.span("reserve stock"):
+        ...     pass
+        >>> found = await node.trace.search(text="order")
+        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> sorted(span.name for span in trace.spans), trace.missing
+        (['order', 'reserve stock'], ())
+    """
 
     id: str
+    """The trace ID."""
     spans: list[Span]
-    """Sorted by time."""
+    """The spans, sorted by start time."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer. They may have further spans."""
+    """The names of the nodes that didn't respond in time, and may hold more spans."""
 
 
 class FoundTraces(msgspec.Struct, frozen=True):
-    """The answer to `node.trace.search`."""
+    """The result of `node.trace.search`.
+
+    Example:
+        >>> with microos.span("shipment"):
+        ...     pass
+        >>> found = await node.trace.search(text="shipment")
+        >>> [trace.name for trace in found.traces], found.missing
+        (['shipment'], ())
+    """
 
     traces: list[TraceSummary]
-    """The newest first."""
+    """The matching traces, newest first."""
     missing: tuple[str, ...]
-    """Names of the nodes that did not answer."""
+    """The names of the nodes that didn't respond in time."""
 
 
 class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
-    """Selects traces."""
+    """The filters of `Traces.search`, as sent to each node."""
 
     service: str
     text: str
@@ -130,12 +157,12 @@ class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
     limit: int
 
     def matches(self, trace: TraceSummary) -> bool:
-        """Return whether a stored trace is selected."""
+        """Return whether a stored trace matches the query."""
         is_of_service = not self.service or self.service in trace.services
         return is_of_service and self._matches(trace, trace.time)
 
     def accepts(self, span: OpenSpan, own_service: str) -> bool:
-        """Return whether a trace that begins with this span is selected."""
+        """Return whether the buffered trace with this root span matches the query."""
         services = (own_service, span.name.rpartition(".")[0])
         is_of_service = not self.service or self.service in services
         return is_of_service and self._matches(span, span._began + span._trace.ahead)
@@ -158,16 +185,28 @@ _decode_query: Decoder[TraceQuery] = Decoder(TraceQuery)
 
 
 class Traces(Handle):
-    """`node.trace`."""
+    """Cluster-wide access to traces, available as `node.trace`.
+
+    Cancelling `read` or `search` has no side effects.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> with microos.span("refund", order="o-1"):
+        ...     pass
+        >>> found = await node.trace.search(text="refund")
+        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> [span.name for span in trace.spans]
+        ['refund']
+    """
 
     def __init__(
         self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
     ) -> None:
-        """Called by microos only.
+        """Applications don't call this; use `node.trace`.
 
         Args:
-            name: Of this node.
-            service: The first service of this node, or an empty text.
+            name: This node's name.
+            service: The name of this node's first service, or an empty string.
         """
         self._kernel = kernel
         self._clock = kernel.runtime.clock
@@ -177,13 +216,13 @@ class Traces(Handle):
         self._seed = seed_of(BUCKET)
         self._recorder.node, self._recorder.service = name, service
         self._due: dict[str, float] = {}
-        """Traces that this node has to store, and when [s]."""
+        """The traces that this node must store, and the time at which each is due."""
         self._sent: dict[str, list[Span]] = {}
-        """Spans that other nodes have sent, by trace."""
+        """Spans received from other nodes, keyed by trace ID."""
         self._listed: dict[str, TraceSummary] = {}
-        """Stored traces, the oldest first."""
+        """The search index of stored traces, oldest first."""
         self._exporters: Sequence[TraceExporter] = ()
-        """They receive each trace that this node has stored."""
+        """Exporters that receive every trace that this node stores."""
         kernel.calls.serve(SPANS, self._answer_spans)
         kernel.calls.serve(SEARCH, self._answer_search)
         kernel.calls.serve(FORGET, self._forget)
@@ -202,15 +241,18 @@ class Traces(Handle):
     # Reading.
 
     async def read(self, id: str, *, timeout: float = 1.0) -> Trace:
-        """Return all spans of a trace.
+        """Return all spans of a trace, from the nodes' memory and from the KV store.
+
+        An unknown or expired ID yields a trace without spans.
 
         Args:
-            id: 32 hex digits, e.g. from a log line.
-            timeout: Nodes that answer later are named in `missing` [s].
+            id: The trace ID, 32 lowercase hex digits, as found in log lines and search results.
+            timeout: Seconds to wait for the nodes, and again for the KV store. Slower nodes are
+                listed in `missing`. Defaults to 1.
 
         Raises:
-            ValueError: The id has another form.
-            NoQuorumError, UncertainError: The stored spans cannot be read.
+            ValueError: If `id` is malformed.
+            NoQuorumError, UncertainError: If the stored spans can't be read.
         """
         _check_id(id)
         with self._recorder.span(OWN, "read"):
@@ -230,19 +272,27 @@ class Traces(Handle):
         limit: int = 10,
         timeout: float = 1.0,
     ) -> FoundTraces:
-        """Return the newest traces, both stored and in the memory of the nodes.
+        """Return the most recent matching traces, whether they are stored or only in memory.
+
+        The filters are combined, and each is disabled by default.
 
         Args:
-            service: Only traces in which it took part.
-            text: Only traces whose first span has this text in its name.
-            failed: Only traces with an error.
-            slower: Only traces that took at least this long [s].
-            since, until: Only traces that began then. Wall-clock time [s].
-            limit: Return at most this many. For older ones, pass the last time as `until`.
-            timeout: Nodes that answer later are named in `missing` [s].
+            service: Only return traces that involve this service.
+            text: Only return traces whose root span's name contains this substring.
+            failed: If true, only return traces whose root span has an error.
+            slower: Only return traces that took at least this many seconds.
+            since: Only return traces that started at or after this Unix time.
+            until: Only return traces that started at or before this Unix time. To page through
+                older results, pass the `time` of the last trace.
+            limit: The maximum number of traces, from 1 to 200. Defaults to 10.
+            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
+                to 1.
+
+        Raises:
+            ValueError: If `limit` is out of range.
         """
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
-            raise ValueError(f"limit must be 1 to {limits.TRACE_RESULTS_MAX}, found {limit}")
+            raise ValueError(f"limit must be 1 to {limits.TRACE_RESULTS_MAX}, got {limit}")
         query = TraceQuery(service, text, failed, slower, since, until, limit)
         answers, missing = await call_all(
             self._kernel, SEARCH, encode(query), list[TraceSummary], timeout
@@ -256,11 +306,18 @@ class Traces(Handle):
         return FoundTraces(newest[:limit], missing)
 
     async def delete(self, id: str, *, timeout: float = 5.0) -> None:
-        """Delete a trace from the store and from the memory of all nodes.
+        """Delete a trace from the KV store and from the memory of every node.
+
+        A cancelled call may leave part of the trace behind. It is safe to retry.
+
+        Args:
+            id: The trace ID, 32 lowercase hex digits.
+            timeout: Seconds to wait for the nodes, and again for the KV store. Defaults to 5.
 
         Raises:
-            ValueError: The id has another form than 32 hex digits.
-            NoQuorumError, UncertainError: As `node.kv`.
+            ValueError: If `id` is malformed.
+            NoQuorumError: If too few replicas are available to delete the stored trace.
+            UncertainError: If it is unknown whether the stored trace was deleted.
         """
         _check_id(id)
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
@@ -295,13 +352,13 @@ class Traces(Handle):
     # Storing.
 
     async def _run(self) -> None:
-        # The spans of this task belong to a trace that never ends. Otherwise, a failure to store
-        # traces would be one more trace to store.
+        # Put this task's spans into a trace that never ends. Otherwise, a failure to store a trace
+        # would produce yet another trace to store.
         with self._recorder.span(OWN, BUCKET)._as_current():
             await self._store_worth_keeping()
 
     async def _store_worth_keeping(self) -> None:
-        """Hand traces over and store them every second."""
+        """Every second, send retained traces to their owners and store the ones that are due."""
         has_list = False
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -320,13 +377,13 @@ class Traces(Handle):
                 self._kernel.telemetry.internal_error("traces", error)
 
     def _owners_of(self, trace: str) -> list[NodeId]:
-        """Return the live owners of a trace. The first one stores it."""
+        """Return a trace's live replica owners. The first one is responsible for storing it."""
         row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
         alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
         return [owner.node_id for owner in row if owner.node_id in alive]
 
     def _requests(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
-        """Remove the traces to keep, and return them with the nodes that should store them."""
+        """Take the retained traces from the recorder, grouped by the node that will store them."""
         kept = self._recorder.kept
         by_owner: dict[NodeId, dict[str, list[Span]]] = {}
         for id in list(kept):
@@ -335,18 +392,19 @@ class Traces(Handle):
         return list(by_owner.items())
 
     def _hand_over(self) -> None:
-        """Ask the owners of the traces to keep to store them."""
+        """Ask the owner of each retained trace to store it."""
         deadline = self._clock.now() + TIMEOUT
         for node_id, traces in self._requests():
             done = partial(self._was_handed_over, traces)
             self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
 
     def _was_handed_over(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
-        if isinstance(outcome, MicroosError):  # Ask the next owner.
+        # Requeue the traces, so that the next owner gets them.
+        if isinstance(outcome, MicroosError):
             self._recorder.kept.update(traces)
 
     async def _leave(self) -> None:
-        """Hand over the last traces."""
+        """Send the remaining retained traces to their owners before the node leaves."""
         with self._kernel.quorum_probe.until_cluster_gone():
             for node_id, traces in self._requests():
                 with suppress(MicroosError):
@@ -363,7 +421,7 @@ class Traces(Handle):
         return b""
 
     async def _copy_list(self) -> None:
-        """Learn from the other nodes which traces are stored. A restart has deleted the list."""
+        """Rebuild the search index from the other nodes, since it doesn't survive a restart."""
         query = encode(TraceQuery("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
         answers, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
         for trace in sorted(
@@ -373,7 +431,7 @@ class Traces(Handle):
             self._listed.setdefault(trace.id, trace)
 
     async def _store(self, ids: list[str]) -> None:
-        """Collect the spans of these traces, and store them."""
+        """Collect the spans of these traces from all nodes and store them."""
         for id in ids:
             del self._due[id]
         found, _ = await self._collect(ids, TIMEOUT)
@@ -395,7 +453,7 @@ class Traces(Handle):
                     exporter.put([span for span in merged if span.id not in known])
 
     def _try_later(self, id: str, spans: list[Span]) -> None:
-        """Store a trace later, because its owners do not answer."""
+        """Schedule a retry for a trace whose replicas are unavailable, unless it is too old."""
         newest = max((span.time for span in spans), default=0.0)
         if self._clock.wall() > newest + RETRY_FOR:
             self._kernel.runtime.counters["traces.lost"] += 1
@@ -403,7 +461,7 @@ class Traces(Handle):
             self._due[id], self._sent[id] = self._clock.now() + RETRY, spans
 
     def _announce(self, trace: TraceSummary) -> None:
-        """Let all owners of a stored trace find it."""
+        """Add a stored trace to the search index of each of its replica owners."""
         deadline = self._clock.now() + TIMEOUT
         for node_id in self._owners_of(trace.id):
             self._kernel.calls.post(node_id, LIST, encode(trace), deadline, do_nothing)
@@ -419,13 +477,13 @@ class Traces(Handle):
 
 
 def _merged(stored: Iterable[Span], found: Iterable[Span]) -> list[Span]:
-    """Return spans without duplicates, sorted by time."""
+    """Return the spans deduplicated and sorted by start time."""
     spans = {span.id: span for span in (*found, *stored)}
     return sorted(spans.values(), key=lambda span: span.time)
 
 
 def _fitting(spans: list[Span]) -> list[Span]:
-    """Return as many spans as the store takes: first the failed ones, then the oldest."""
+    """Trim a trace to the storage limits, preferring failed spans and then earlier ones."""
     while len(spans) > limits.TRACE_SPANS_MAX or len(encode(spans)) > limits.KV_VALUE_MAX:
         important = sorted(spans, key=lambda span: (not span.error, bool(span.parent), span.time))
         kept = important[: min(limits.TRACE_SPANS_MAX, len(spans) // 2)]
@@ -435,15 +493,15 @@ def _fitting(spans: list[Span]) -> list[Span]:
 
 def _check_id(id: str) -> None:
     if not re.fullmatch("[0-9a-f]{32}", id):
-        raise ValueError(f"a trace id has 32 hex digits (0-9, a-f), found {id!r}")
+        raise ValueError(f"expected a trace ID of 32 hex digits (0-9, a-f), got {id!r}")
 
 
 def _summary(first: Span, stored: Sequence[Span] = ()) -> TraceSummary:
-    """Return the summary of a trace.
+    """Summarize a trace.
 
     Args:
-        first: Its first span.
-        stored: All spans, if the trace is stored.
+        first: The root span.
+        stored: All of its spans, if the trace is stored.
     """
     called = first.name.rpartition(".")[0] if first.kind == "call" else ""
     services = [first.service, called, *(span.service for span in stored)]

@@ -10,20 +10,36 @@ from microos._telemetry.span import Span
 
 
 class SpanRow(msgspec.Struct, frozen=True):
-    """A span at its place in the tree."""
+    """A span and its position in the trace's tree, as returned by `span_tree`.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> with microos.span("report"), microos.span("query"):
+        ...     pass
+        >>> found = await node.trace.search(text="report")
+        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> for row in microos.trace.span_tree(trace.spans):
+        ...     print("  " * row.depth + row.span.name)
+        report
+          query
+    """
 
     span: Span
+    """The span itself."""
     depth: int
-    """0 for the first span."""
+    """The nesting depth, which is 0 for a root span."""
     start: float
-    """Time since the first span began [s]. Clocks of nodes differ, so this may be an estimate."""
+    """Seconds since the start of the trace. Because of clock skew, this may be an estimate."""
 
 
 def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
-    """Return the spans of one trace, each followed by its children.
+    """Return the spans of a trace in depth-first order, each followed by its children.
 
-    If the clocks of two nodes differ, a span may seem to begin before its caller or to end after
-    it. It is then shown in the middle of its caller, together with its own children.
+    Clock skew between nodes can make a span appear to start before its parent or end after it. Such
+    a span is centered within its parent, and its own children are shifted with it.
+
+    Args:
+        spans: The spans of one trace, in any order, such as `Trace.spans`.
     """
     known = {span.id: None for span in spans}
     children: dict[str, list[Span]] = {}
@@ -31,7 +47,7 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
         children.setdefault(span.parent if span.parent in known else "", []).append(span)
     first = min(children.get("", spans), key=lambda span: span.time, default=None)
     rows: list[SpanRow] = []
-    # The next one is the last: (span, depth, how far its clock is ahead of that of the first [s]).
+    # A stack of (span, depth, clock offset from the root span's node in seconds).
     todo = [(span, 0, 0.0) for span in children.pop("", ())]
     while todo:
         span, depth, ahead = todo.pop()
@@ -43,7 +59,7 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
 
 
 def _ahead(span: Span, parent: Span, parent_ahead: float) -> float:
-    """Return how far the clock of a span's node is ahead, at least [s]."""
+    """Estimate the clock offset of a span's node from the root span's node, in seconds."""
     if span.node == parent.node:
         return parent_ahead
     begin = parent.time - parent_ahead

@@ -1,4 +1,4 @@
-"""Middleware of web frameworks: each HTTP request becomes a span in the trace of its client.
+"""Tracing middleware for web frameworks, which records a span for each HTTP request.
 
     app.add_middleware(AsgiTracingMiddleware)              FastAPI, Starlette
     app.wsgi_app = WsgiTracingMiddleware(app.wsgi_app)     Flask
@@ -26,13 +26,13 @@ HEADERS = (
     *("traceparent", "tracestate", "baggage", "b3"),
     *("x-b3-traceid", "x-b3-spanid", "x-b3-sampled", "x-b3-flags"),
 )
-"""Those that WSGI needs by name."""
+"""The trace context headers to look up in a WSGI environment."""
 
 PATH_TEXT = 200
-"""Longer paths are cut in the fields of a span [characters]."""
+"""A span's `path` field is truncated to this many characters."""
 
 FAILED = 500
-"""Answers with this status or a higher one are errors of the server."""
+"""Responses with this status code or a higher one mark the span as failed."""
 
 
 def hide_from_server(
@@ -72,13 +72,25 @@ def _answered(found: OpenSpan, status: int) -> None:
 
 
 class AsgiTracingMiddleware:
-    """Middleware for FastAPI, Starlette and other ASGI applications."""
+    """Tracing middleware for FastAPI, Starlette and other ASGI applications.
+
+    Each HTTP request gets a span, which continues the client's trace if the request has W3C Trace
+    Context or B3 headers. A 5xx response marks the span as failed.
+
+    Args:
+        app: The ASGI application to wrap.
+
+    Example:
+        >>> from fastapi import FastAPI
+        >>> app = FastAPI()
+        >>> app.add_middleware(microos.trace.AsgiTracingMiddleware)
+    """
 
     def __init__(self, app: AsgiApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Handle a request inside a span."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -98,14 +110,26 @@ class AsgiTracingMiddleware:
             try:
                 await self._app(scope, receive, send_noted)
             finally:
-                # FastAPI notes the pattern of the path, such as /orders/{id}.
+                # FastAPI stores the matched route template, such as /orders/{id}, in the scope.
                 route = getattr(scope.get("route"), "path", None)
                 if route is not None:
                     found.name = f"{method} {route}"
 
 
 class WsgiTracingMiddleware:
-    """Middleware for Flask, Django and other WSGI applications."""
+    """Tracing middleware for Flask, Django and other WSGI applications.
+
+    Each HTTP request gets a span, which continues the client's trace if the request has W3C Trace
+    Context or B3 headers. A 5xx response marks the span as failed.
+
+    Args:
+        app: The WSGI application to wrap.
+
+    Example:
+        >>> from flask import Flask
+        >>> app = Flask("shop")
+        >>> app.wsgi_app = microos.trace.WsgiTracingMiddleware(app.wsgi_app)
+    """
 
     def __init__(self, app: WsgiApp) -> None:
         self._app = app
@@ -113,7 +137,7 @@ class WsgiTracingMiddleware:
     def __call__(
         self, environment: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        """Answer a request."""
+        """Handle a request inside a span."""
         sent = {name: environment.get(f"HTTP_{name.upper().replace('-', '_')}") for name in HEADERS}
         parent = {name: value for name, value in sent.items() if value is not None}
 
