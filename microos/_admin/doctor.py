@@ -473,14 +473,14 @@ def _check_consumer_groups(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]
             "check the server in the setting `event.backend`",
         )
     for group in snapshot.groups:
-        if group.behind and not group.members:
+        if group.lag and not group.consumers:
             yield _warning(
-                f"the group {group.name} has no members, and {_pluralize(group.behind, 'event')} wait",
+                f"the group {group.name} has no members, and {_pluralize(group.lag, 'event')} wait",
                 f"start its service, or run `microos event delete-group {group.name}`",
             )
-        elif group.behind > LAG_THRESHOLD:
+        elif group.lag > LAG_THRESHOLD:
             yield _warning(
-                f"the group {group.name} is {group.behind} events behind",
+                f"the group {group.name} is {group.lag} events behind",
                 "start more instances of its service",
             )
         if group.failing:

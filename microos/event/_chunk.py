@@ -156,11 +156,13 @@ def decode_chunk(data: bytes) -> EventChunk:
         chunk._numbers = array("H", file.numbers)
         chunk._keys = array("I", file.keys)
     except (OverflowError, TypeError) as error:
-        raise RemoteProtocolError(f"expected a chunk of events, found {error}") from error
+        raise RemoteProtocolError(
+            f"expected an event chunk, got malformed data: {error}"
+        ) from error
     chunk._records = file.records
     chunk.topics = {topic: number for number, topic in enumerate(file.topics)}
     chunk.size = sum(map(len, file.records))
     counts = {len(column) for column in (file.positions, file.numbers, file.keys, file.records)}
     if len(counts) > 1 or max(file.numbers, default=-1) >= len(file.topics):
-        raise RemoteProtocolError("expected a chunk of events with a complete index")
+        raise RemoteProtocolError("expected an event chunk, got one with an incomplete index")
     return chunk

@@ -138,7 +138,7 @@ class _PartitionCursor(msgspec.Struct, eq=False):
     """See `PartitionProgress`."""
     doubted: int = 0
     """How many doubtful events have been read."""
-    open: dict[int, _PendingEvent] = {}
+    pending: dict[int, _PendingEvent] = {}
     """The events that have been read but not yet handled, by position."""
     running: int = 0
     is_read: bool = False
@@ -214,7 +214,7 @@ class ConsumerCore:
             end: The position of the newest event in the log.
         """
         self._lacks_read = True
-        inherited = {event.position: event for event in progress.open}
+        inherited = {event.position: event for event in progress.pending}
         doubtful = end if progress.crashes else 0
         self._partitions[progress.partition] = _PartitionCursor(
             progress.partition,
@@ -256,7 +256,9 @@ class ConsumerCore:
         has_room = self._bytes < limits.EVENTS_PENDING_BYTES
         for each in self._partitions.values():  # Hot path: 64 iterations for every event.
             # `read_until` only advances the partitions that are marked here.
-            each.is_read = (has_room and not each.open and not each.leaves) or self._can_read(each)
+            each.is_read = (has_room and not each.pending and not each.leaves) or self._can_read(
+                each
+            )
             if not each.is_read:
                 self._lacks_read = True
                 continue
@@ -283,7 +285,7 @@ class ConsumerCore:
         most = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
         return (
             not partition.leaves
-            and len(partition.open) < most
+            and len(partition.pending) < most
             and self._bytes < limits.EVENTS_PENDING_BYTES
         )
 
@@ -324,7 +326,7 @@ class ConsumerCore:
         if is_behind:
             partition.later[found.key] = max(partition.later[found.key], found.position)
         event = self._open(partition, found)
-        partition.open[found.position] = event
+        partition.pending[found.position] = event
         partition.has_progress = True
         self._bytes += len(found.record)
         queue = self._queues.setdefault(self._queue_of(found), deque())
@@ -349,9 +351,9 @@ class ConsumerCore:
                 # It crashed alone, which shows that it also reached its handler the other times.
                 event.attempts = max(event.attempts, event.crashes)
             event.why = (
-                "its handler ended the process each time"
+                "the process crashed each time its handler ran"
                 if event.crashes
-                else "the member that failed to handle it has left"
+                else "the consumer that failed to handle it has left the group"
             )
         return event
 
@@ -456,7 +458,7 @@ class ConsumerCore:
     def handled(self, found: StoredEvent) -> None:
         """Acknowledge an event that was handled or stored as a dead letter."""
         partition, event = self._ended(found)
-        del partition.open[found.position]
+        del partition.pending[found.position]
         self._bytes -= len(found.record)
         name = self._queue_of(found)
         queue = self._queues[name]
@@ -501,14 +503,14 @@ class ConsumerCore:
         first = queue[0].found
         while len(queue) > 1:
             found = queue.pop().found
-            del partition.open[found.position]
+            del partition.pending[found.position]
             self._bytes -= len(found.record)
             partition.later[found.key] = first.position
             partition.again.discard(found.key)
 
     def _ended(self, found: StoredEvent) -> tuple[_PartitionCursor, _PendingEvent]:
         partition = self._partitions[found.key % PARTITIONS]
-        event = partition.open[found.position]
+        event = partition.pending[found.position]
         event.is_running = event.is_announced = False
         if event is self._suspect:
             self._suspect = None
@@ -554,7 +556,7 @@ class ConsumerCore:
             if each.has_progress or gives or includes_idle:
                 progress.append(self._progress(each, queued, gives=gives))
                 # Queued events can start at any moment, so the next commit includes them again.
-                each.has_progress = any(position in each.open for position in queued)
+                each.has_progress = any(position in each.pending for position in queued)
             if gives:
                 self._drop(each)
                 self._given |= {each.number}
@@ -570,7 +572,7 @@ class ConsumerCore:
         self, partition: _PartitionCursor, queued: Collection[int], *, gives: bool
     ) -> PartitionProgress:
         events = []
-        for position, event in partition.open.items():
+        for position, event in partition.pending.items():
             is_in_flight = event.is_running or (event.is_announced and not gives)
             attempts = event.attempts
             if self.is_leaving:
@@ -583,7 +585,7 @@ class ConsumerCore:
         is_doubtful = (
             min((partition.position, *partition.later.values())) < partition.doubtful
             or (partition.doubtful > 0 and bool(partition.inherited))
-            or any(event.is_doubtful for event in partition.open.values())
+            or any(event.is_doubtful for event in partition.pending.values())
         )
         return PartitionProgress(
             partition.number,
@@ -603,12 +605,12 @@ class ConsumerCore:
     def _drop(self, partition: _PartitionCursor) -> None:
         """Discard all state of a partition that is being released."""
         del self._partitions[partition.number], self._revoked[partition.number]
-        for event in partition.open.values():
+        for event in partition.pending.values():
             self._bytes -= len(event.found.record)
             self._queues.pop(self._queue_of(event.found), None)
 
         def stays(event: _PendingEvent | None) -> bool:
-            return event is not None and event.found.position not in partition.open
+            return event is not None and event.found.position not in partition.pending
 
         self._ready = deque(filter(stays, self._ready))
         self._doubtful = deque(filter(stays, self._doubtful))

@@ -81,9 +81,9 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
     name: str
     patterns: tuple[str, ...]
-    members: tuple[str, ...]
+    consumers: tuple[str, ...]
     """The node name of each consumer in the group."""
-    behind: int
+    lag: int
     """The number of events that the group hasn't handled yet, capped at 10,000."""
     failing: int
     """How many of those have failed at least once and are being retried."""
@@ -185,8 +185,7 @@ class Events(Handle):
                     if not ids:
                         raise
                     raise UncertainError(
-                        f"only the first {len(ids)} of {len(records)} events of {topic!r} are "
-                        f"stored for certain: {error}; publish the others again",
+                        f"only the first {len(ids)} of {len(records)} events of {topic!r} were definitely stored: {error}; republish the rest",
                         stored=len(ids),
                     ) from error
                 repeated = frozenset(published.repeated)
@@ -222,37 +221,35 @@ class Events(Handle):
             require_str(name, text)
             if len(text) > limits.EVENT_STRING_LENGTH // 2:
                 raise LimitError(
-                    f"cannot publish to {topic!r}: its {name} has {len(text)} characters, and the "
-                    f"limit is {limits.EVENT_STRING_LENGTH // 2}"
+                    f"cannot publish to {topic!r}: its {name} has {len(text)} characters, but the limit is {limits.EVENT_STRING_LENGTH // 2}"
                 )
         if not isinstance(metadata, Mapping):
-            raise TypeError(f"metadata must be a dict of texts, found {metadata!r}")
+            raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
         if len(metadata) > limits.EVENT_METADATA_PAIRS - 4:
             raise LimitError(
-                f"cannot publish to {topic!r}: {len(metadata)} pairs of metadata, and the limit is "
+                f"cannot publish to {topic!r}: it has {len(metadata)} metadata entries, but the limit is "
                 f"{limits.EVENT_METADATA_PAIRS - 4}"
             )
         for name, text in metadata.items():
-            require_str("a name of metadata", name)
+            require_str("a metadata key", name)
             require_str(f"metadata {name!r}", text)
             if max(len(name), len(text)) > limits.EVENT_STRING_LENGTH:
                 raise LimitError(
-                    f"cannot publish to {topic!r}: the metadata {name[:40]!r} is longer than "
+                    f"cannot publish to {topic!r}: metadata entry {name[:40]!r} is longer than "
                     f"{limits.EVENT_STRING_LENGTH} characters"
                 )
         if content_type:
             data = value.encode() if isinstance(value, str) else value
             if not isinstance(data, bytes):
                 raise TypeError(
-                    f"cannot publish to {topic!r}: with a content type, the value must be bytes or "
-                    f"str; found {type(value).__name__}"
+                    f"cannot publish to {topic!r}: with a content type, the value must be bytes or str, got {type(value).__name__}"
                 )
         else:
             data = codec.encode(value, f"topic {topic!r}")
         if len(data) > limits.EVENT_MAX:
             raise LimitError(
-                f"an event of {topic!r} has {len(data)} bytes, and the limit is "
-                f"{limits.EVENT_MAX}; put the data into the store and publish its key"
+                f"an event of {topic!r} is {len(data)} bytes, but the limit is "
+                f"{limits.EVENT_MAX}; put the data in the KV store and publish its key instead"
             )
         origin = origin or self._origin
         return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
@@ -387,7 +384,7 @@ class Events(Handle):
                 )
                 self._report_missing(page, selection)
             elif offset or reverse:
-                raise ValueError("search: `after` excludes `offset` and `reverse`; leave them out")
+                raise ValueError("search: `after` can't be combined with `offset` or `reverse`")
             else:
                 page = await self._read(after, selection)
         return [decode_event(found, UNTYPED) for found in self._readable(page.events[:limit])]
@@ -426,7 +423,7 @@ class Events(Handle):
             yield
             return
         raise UnavailableError(
-            f"event.{operation} did not finish within {timeout:g} s; retry, or allow more time",
+            f"event.{operation} did not finish within {timeout:g} s; retry, or pass a longer timeout",
             reason="deadline",
         )
 
@@ -457,7 +454,7 @@ class Events(Handle):
 
     def _report_missing(self, page: EventPage, selection: EventFilter) -> None:
         if page.missing:
-            why = "some older events are missing, because no node can send them now"
+            why = "some older events were skipped, because no node can supply them right now"
             self._report_failure(selection.patterns[0], why)
 
     def _report_failure(self, topic: str, why: str) -> None:
@@ -485,7 +482,7 @@ class Events(Handle):
         opened = {
             event.position: event.attempts - event.is_running
             for each in progress
-            for event in each.open
+            for event in each.pending
         }
         after = min(until for each in progress for _, until in ((0, each.position), *each.later))
         behind = sum(position <= after for position in opened)
@@ -494,11 +491,11 @@ class Events(Handle):
             behind += sum(not is_handled(found.position, found.key) for found in page)
             if behind >= LAG_MAX:
                 break
-        nodes = tuple(member.node for _, member in group.members)
+        nodes = tuple(member.node for _, member in group.consumers)
         failing = sum(attempts > 0 for attempts in opened.values())
         return GroupInfo(name, group.patterns, nodes, min(behind, LAG_MAX), failing)
 
-    async def forget(self, group: str, *, timeout: float = TIMEOUT) -> None:
+    async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
 
         If a handler joins the group later, it is created again as a new group.
@@ -517,7 +514,7 @@ class Events(Handle):
             raise RejectedError(f"there is no group {group!r}; `microos event groups` lists them")
         await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
 
-    async def keep(
+    async def retention(
         self,
         *,
         seconds: float | None = None,
@@ -554,14 +551,14 @@ class Events(Handle):
         for value in (seconds, size):
             # Other systems take 0 to mean unlimited, but here it would remove every event.
             if value is not None and not 1 <= value < 1 << 62:
-                raise ValueError(f"keep: the time and the size must be at least 1, found {value}")
+                raise ValueError(f"retention: `seconds` and `size` must be at least 1, got {value}")
         for topic, quota in (quotas or {}).items():
             check_topic(topic)
             require_count(f"the quota of {topic!r}", quota)
             if quota >= 1 << 62:
-                raise ValueError(f"keep: the quota of {topic!r} is too large: {quota}")
+                raise ValueError(f"retention: the quota of {topic!r} is too large: {quota}")
         keep = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
-        return await self._store.keep(keep, timeout=timeout)
+        return await self._store.set_retention(keep, timeout=timeout)
 
 
 class Topic(Handle, Generic[T]):
@@ -681,7 +678,7 @@ class Topic(Handle, Generic[T]):
         for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
             if given and len(given) != len(values):
                 raise ValueError(
-                    f"cannot publish to {self.name!r}: {len(values)} values and {len(given)} {name}"
+                    f"cannot publish to {self.name!r}: got {len(values)} values but {len(given)} {name}"
                 )
         records = [
             self._events._record(

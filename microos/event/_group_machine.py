@@ -59,7 +59,7 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
     """The offset: every event up to here has been handled, except as listed in `pending` and
     `lagging`.
     """
-    open: Annotated[
+    pending: Annotated[
         tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_PENDING)
     ] = ()
     crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
@@ -148,7 +148,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
     patterns: tuple[str, ...]
     """The topic patterns that all consumers share. They can only change while there are none."""
-    members: list[tuple[ConsumerId, _ConsumerState]]
+    consumers: list[tuple[ConsumerId, _ConsumerState]]
     """The consumers, in the order in which they joined."""
     partitions: list[GroupPartition]
     platform_after: int = 0
@@ -165,7 +165,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         behind = sum(
             1 << each.partition
             for each in progress
-            if each.open or each.later or each.position < last
+            if each.pending or each.later or each.position < last
         )
         if not behind:
             return 0
@@ -181,7 +181,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         Cost: O(unacknowledged events).
         """
         progress = [partition.progress for partition in self.partitions]
-        opened = {event.position for each in progress for event in each.open}
+        opened = {event.position for each in progress for event in each.pending}
         later = {key: position for each in progress for key, position in each.later}
 
         def is_handled(position: int, key: int) -> bool:
@@ -192,11 +192,11 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
     def staying(self) -> list[ConsumerId]:
         """Return the consumers that aren't stopping, and so can be assigned partitions."""
-        return [member for member, found in self.members if not found.is_stopping]
+        return [member for member, found in self.consumers if not found.is_stopping]
 
     def member(self, wanted: ConsumerId) -> _ConsumerState | None:
         """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
-        return next((found for member, found in self.members if member == wanted), None)
+        return next((found for member, found in self.consumers if member == wanted), None)
 
 
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -207,7 +207,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     """The state machine that holds all consumer groups."""
 
     number = NUMBER
-    name = "groups of subscribers"
+    name = "consumer groups"
 
     def __init__(self) -> None:
         self.groups: dict[str, ConsumerGroup] = {}
@@ -232,7 +232,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         if group is None:
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
                 raise LimitError(
-                    f"group {body.group!r} cannot be created: there are already "
+                    f"cannot create consumer group {body.group!r}: the limit is "
                     f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event delete-group`",
                     reason="count",
                 )
@@ -241,20 +241,20 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             ]
             group = ConsumerGroup(body.patterns, [], partitions, body.platform_after)
             self.groups[body.group] = group
-        if group.members and set(group.patterns) != set(body.patterns):
+        if group.consumers and set(group.patterns) != set(body.patterns):
             # Each event goes to a single consumer, so one with different topics would skip it.
             raise ConflictError(
-                f"group {body.group!r} has members with other topics: {', '.join(group.patterns)}; "
-                "use another group, or stop those members",
+                f"group {body.group!r} has consumers with different topics: {', '.join(group.patterns)}; "
+                "use another group, or stop those consumers",
                 reason="exists",
             )
-        if len(group.members) >= limits.EVENT_CONSUMERS_MAX:
+        if len(group.consumers) >= limits.EVENT_CONSUMERS_MAX:
             raise LimitError(
-                f"group {body.group!r} already has {limits.EVENT_CONSUMERS_MAX} members",
+                f"group {body.group!r} already has the maximum of {limits.EVENT_CONSUMERS_MAX} consumers",
                 reason="count",
             )
         if group.member(member) is None:
-            group.members.append((member, _ConsumerState(body.node)))
+            group.consumers.append((member, _ConsumerState(body.node)))
         group.patterns = body.patterns
         self._rebalance(body.group, events)
 
@@ -283,9 +283,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
 
     def _forget(self, name: str) -> None:
         group = self.groups.get(name)
-        if group is not None and group.members:
+        if group is not None and group.consumers:
             raise ConflictError(
-                f"group {name!r} has {len(group.members)} members; stop them before you delete it",
+                f"group {name!r} still has {len(group.consumers)} consumers; stop them before deleting it",
                 reason="exists",
             )
         self.groups.pop(name, None)
@@ -295,7 +295,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         events: list[object] = []
         gone = set(sessions)
         for name, group in self.groups.items():
-            members = tuple(member for member, _ in group.members if member[0] in gone)
+            members = tuple(member for member, _ in group.consumers if member[0] in gone)
             if members:
                 self._remove(name, members, events, crashed=True)
         return tuple(events)
@@ -309,10 +309,10 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         crashed: bool = False,
     ) -> None:
         group = self.groups.get(name)
-        if group is None or not any(member in gone for member, _ in group.members):
+        if group is None or not any(member in gone for member, _ in group.consumers):
             return
         staying = group.staying()
-        group.members = [each for each in group.members if each[0] not in gone]
+        group.consumers = [each for each in group.consumers if each[0] not in gone]
         for partition in group.partitions:
             if partition.owner in gone:
                 if crashed and partition.owner in staying:
@@ -371,7 +371,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Assert all invariants. Cost: O(groups + consumers)."""
         assert len(self.groups) <= limits.EVENT_GROUPS_MAX
         for group in self.groups.values():
-            members = [member for member, _ in group.members]
+            members = [member for member, _ in group.consumers]
             assert len(set(members)) == len(members)
             assert len(group.partitions) == PARTITIONS
             counts = dict.fromkeys(group.staying(), 0)

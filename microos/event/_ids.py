@@ -63,7 +63,7 @@ class IdWindow:
         self._buckets = dict(ids.buckets)
         self._count = sum(block.count for block in ids.blocks)
         if any(len(bucket) % _entry.size for bucket in self._buckets.values()):
-            raise RemoteProtocolError("expected the ids of events, found a part of one")
+            raise RemoteProtocolError("expected a table of event ids, got a truncated entry")
 
     def __len__(self) -> int:
         return self._count
@@ -96,7 +96,7 @@ class IdWindow:
                 self._blocks.pop()
         self._blocks.append(IdBlock(began, time, position, count + 1))
 
-    def forget(self, now: int) -> None:
+    def expire(self, now: int) -> None:
         """Expire the blocks that are older than `WINDOW`."""
         while self._blocks and self._blocks[0].newest < now - WINDOW:
             block = self._blocks.popleft()

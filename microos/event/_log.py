@@ -92,7 +92,7 @@ class EventLog:
             if reports:
                 chunk = self.machine.chunk_in_memory(event.closed)
                 self._kernel.tasks.spawn(partial(self._expired, chunk or event.closed))
-            self.machine.forget(event.closed.file)
+            self.machine.evict(event.closed.file)
             self._has_old_files = True
         elif isinstance(event, PublishingPaused | PublishingResumed) and reports:
             self._kernel.runtime.observe("event", event)
@@ -111,9 +111,9 @@ class EventLog:
         """See `EventStore`."""
         return await self._publisher.publish(records, timeout=timeout)
 
-    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
+    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
-        return await self._publisher.keep(command, timeout=timeout)
+        return await self._publisher.set_retention(command, timeout=timeout)
 
     # Reading.
 
@@ -232,7 +232,7 @@ class EventLog:
     async def _answer(self, call: IncomingCall) -> bytes:
         """Serve a read or a search for a node that has no log."""
         if not self._kernel.log.is_local:
-            raise UnavailableError("this node has no log; ask another one")
+            raise UnavailableError("this node has no event log; try another member")
         request = _decode_request(call.body)
         if request.after is not None:
             until = self._clock.now() + request.wait

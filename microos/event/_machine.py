@@ -148,7 +148,7 @@ class ChunkRemoved(msgspec.Struct, frozen=True):
 class PublishingPaused(msgspec.Struct, frozen=True):
     """New events are being rejected because the leader's disk is nearly full."""
 
-    _logged_as = ("warning", "events_refused")
+    _logged_as = ("warning", "events_rejected")
 
 
 class PublishingResumed(msgspec.Struct, frozen=True):
@@ -159,7 +159,7 @@ class PublishingResumed(msgspec.Struct, frozen=True):
 
 class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     last: int = 0
-    keep: Retention = Retention()
+    retention: Retention = Retention()
     closed: tuple[ClosedChunk, ...] = ()
     open: bytes = b""
     began: int = 0
@@ -188,7 +188,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
     def load(self, state: _EventLogSnapshot) -> None:
         self.last = state.last
         """The position of the newest event ever published, or 0 if there hasn't been one."""
-        self.keep = state.keep
+        self.retention = state.retention
         self.closed = deque(state.closed)
         """The retained closed chunks, oldest first."""
         self.open = decode_chunk(state.open) if state.open else EventChunk()
@@ -204,7 +204,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         """Whether new events are rejected because the leader's disk is nearly full."""
         files = {closed.file for closed in self.closed}
         for file in [file for file in self.recent if file not in files]:
-            self.forget(file)
+            self.evict(file)
         self._unsaved = {file: data for file, data in self._unsaved.items() if file in files}
 
     def execute(
@@ -216,17 +216,17 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                 case PublishEvents():
                     return self._publish(command, stamp, events)
                 case SetRetention():
-                    self.keep = self.keep._changed(command)
+                    self.retention = self.retention._changed(command)
                 case PausePublishing(is_paused) if is_paused != self.is_paused:
                     events.append(PublishingPaused() if is_paused else PublishingResumed())
                     self.is_paused = is_paused
-            return RetentionResult(self.keep)
+            return RetentionResult(self.retention)
         finally:
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
     def _publish(self, body: PublishEvents, stamp: CommandStamp, events: list[object]) -> Result:
         decoded = [decode_record(record) for record in body.records]
-        self._ids.forget(stamp.time)
+        self._ids.expire(stamp.time)
         self._require_room(decoded, body.records)
         positions: list[int] = []
         repeated: list[int] = []
@@ -253,22 +253,19 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         ]
         if new and self.is_paused:
             raise LimitError(
-                "new events are refused, because the leader's disk is nearly full, and config and "
-                "locks need the rest; free disk space, or keep fewer events with `microos event "
-                "keep --size`",
+                "new events are rejected because the leader's disk is nearly full, and the remaining space is reserved for config and locks; free up disk space, or retain fewer events with `microos event retention --size`",
                 reason="quota",
             )
         if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
             raise OverloadedError(
-                f"more than {limits.EVENT_IDS_MAX} events with an id of their own were published "
-                "in ten minutes; publish events without `id=`, or more slowly"
+                f"more than {limits.EVENT_IDS_MAX} events with explicit ids were published within ten minutes; publish more slowly, or omit `id=`"
             )
         added: dict[str, int] = {}
         for event, size in new:
-            if event.topic in self.keep.quotas:
+            if event.topic in self.retention.quotas:
                 added[event.topic] = added.get(event.topic, 0) + size
         for topic, size in added.items():
-            quota = self.keep.quotas[topic]
+            quota = self.retention.quotas[topic]
             used = self._topics.get(topic, 0) + sum(c.topics.get(topic, 0) for c in self.closed)
             if used + size > quota:
                 raise LimitError(
@@ -283,7 +280,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             chunk.size >= CHUNK_BYTES
             or len(chunk) >= limits.EVENTS_PER_CHUNK
             or (len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics)
-            or stamp.time - self._began >= self.keep.seconds * SECOND // CHUNKS_PER_RETENTION
+            or stamp.time - self._began >= self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
         ):
             self._close(stamp)
             chunk = self.open
@@ -309,10 +306,10 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self.open, self._topics = EventChunk(), {}
 
     def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
-        oldest = stamp.time - self.keep.seconds * SECOND
+        oldest = stamp.time - self.retention.seconds * SECOND
         while self.closed and (
             self.closed[0].time < oldest
-            or self._size + self.open.size > self.keep.size
+            or self._size + self.open.size > self.retention.size
             or len(self.closed) > limits.EVENT_CHUNKS_MAX
         ):
             closed = self.closed.popleft()
@@ -327,9 +324,9 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             self.recent[closed.file] = chunk
             self._recent_size += chunk.size
         while self._recent_size > limits.EVENTS_IN_MEMORY:
-            self.forget(min(self.recent))  # File names sort by position.
+            self.evict(min(self.recent))  # File names sort by position.
 
-    def forget(self, file: str) -> None:
+    def evict(self, file: str) -> None:
         """Evict a chunk from memory."""
         chunk = self.recent.pop(file, None)
         if chunk is not None:
@@ -370,7 +367,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
     def dump(self) -> _EventLogSnapshot:
         return _EventLogSnapshot(
             self.last,
-            self.keep,
+            self.retention,
             tuple(self.closed),
             self.open.encode() if len(self.open) else b"",
             self._began,

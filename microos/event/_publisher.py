@@ -75,15 +75,14 @@ class EventPublisher:
                 raise request.result
         except UncertainError as error:
             raise UncertainError(
-                f"the event was sent and not acknowledged within {timeout:g} s, so it may be "
-                "stored; if it has an `id`, you can publish it again with the same one"
+                f"the event was sent but not acknowledged within {timeout:g} s, so it may or may not have been stored; if it has an `id`, it is safe to publish it again"
             ) from error
         finally:
             self._callers -= 1
         assert request.result is not None
         return request.result
 
-    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
+    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
         answer = await self._kernel.log.execute(EventMachine, command, timeout=timeout)
         assert isinstance(answer, RetentionResult)

@@ -146,7 +146,7 @@ def packed_value(record: EventRecord, of: Any = Any) -> bytes:
         is_text = kind.startswith("text/") and of is not bytes
         return encode(record.data.decode() if is_text else record.data)
     except (*DECODE_ERRORS, OverflowError) as error:  # JSON integers can be arbitrarily large.
-        raise ValueError(f"cannot read it as {kind}: {error}") from error
+        raise ValueError(f"cannot decode the value as {kind}: {error}") from error
 
 
 def has_json(record: EventRecord) -> bool:
@@ -171,7 +171,7 @@ def decode_event(found: StoredEvent, codec: Codec[T]) -> Event[T]:
             return event_of(record, found.position, record.data)
         raise RejectedError(
             f"event {id_of(record, found.position)} of {record.topic!r} is not of type "
-            f"{type_name(codec.hint)}: {error}; declare the type that is published"
+            f"{type_name(codec.hint)}: {error}; use the same type as the publisher"
         ) from error
     return event_of(record, found.position, value)
 

@@ -168,11 +168,10 @@ class RedisLog:
                 self._requests.remove(request)
         if not request.is_sent:
             raise UnavailableError(
-                f"event.backend: nothing was sent within {timeout:g} s, because Redis does not "
-                "answer earlier requests; check the server"
+                f"event.backend: nothing was sent within {timeout:g} s, because Redis has not responded to earlier requests; check the server"
             )
         if request.result is None:
-            raise _uncertain(f"no answer within {timeout:g} s", "deadline")
+            raise _uncertain(f"no response within {timeout:g} s", "deadline")
         if isinstance(request.result, MicroosError):
             raise request.result
         return request.result
@@ -226,7 +225,7 @@ class RedisLog:
         kept = (WINDOW // 1000, limits.EVENT_RETENTION_SECONDS, limits.EVENT_RETENTION_BYTES)
         return ("EVAL", PUBLISH, len(keys), *keys, *kept, *records)
 
-    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
+    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`.
 
         Raises:
@@ -234,12 +233,13 @@ class RedisLog:
         """
         if command.quotas:
             raise RejectedError(
-                "event.backend: quotas of topics need the log of the cluster; with Redis, limit "
-                "the size of all events"
+                "event.backend: topic quotas aren't supported with Redis; limit the total size of the log instead"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
             return await self._run(partial(self._keep, command))
-        raise UncertainError(f"event.backend: no answer within {timeout:g} s; set the values again")
+        raise UncertainError(
+            f"event.backend: no response within {timeout:g} s; set the values again"
+        )
 
     def _keep(self, command: SetRetention) -> Retention:
         given = {"seconds": command.seconds, "size": command.size}
@@ -376,14 +376,13 @@ class RedisLog:
 
 def _rejected(error: Exception) -> RejectedError:
     return RejectedError(
-        f"event.backend: Redis refuses the request: {error}; see the settings of the server"
+        f"event.backend: Redis rejected the request: {error}; check the server's configuration"
     )
 
 
 def _uncertain(why: str, reason: str) -> UncertainError:
     return UncertainError(
-        f"event.backend: {why}; the events may have been stored; those with an `id` can be "
-        "published again with the same one",
+        f"event.backend: {why}; the events may have been stored; it is safe to republish those that have an `id`",
         reason=reason,
     )
 

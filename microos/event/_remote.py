@@ -38,9 +38,9 @@ class RemoteLog:
         """See `EventStore`."""
         return await self._publisher.publish(records, timeout=timeout)
 
-    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
+    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
-        return await self._publisher.keep(command, timeout=timeout)
+        return await self._publisher.set_retention(command, timeout=timeout)
 
     async def end(self) -> int:
         """See `EventStore`."""
@@ -91,5 +91,5 @@ class RemoteLog:
     def _choose(self) -> NodeId:
         members = self._kernel.members.with_log()
         if not members:
-            raise NoMemberError("no member of the cluster can be reached to read events")
+            raise NoMemberError("cannot read events: no member of the cluster is reachable")
         return self._random.choice(members)

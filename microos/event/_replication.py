@@ -166,7 +166,7 @@ class ChunkReplication:
         count = sum(closed.file not in self._unavailable for closed in self._missing())
         if not count:
             return ""
-        advice = self._storage_error or "wait until other nodes have sent them"
+        advice = self._storage_error or "wait for them to be fetched from other nodes"
         return f"{count} chunks of retained events are missing on this node; {advice}"
 
     async def _run(self) -> None:
@@ -336,7 +336,7 @@ class ChunkReplication:
             return None
         return HandoverBacklog(
             remaining=remaining,
-            description=_describe(only_here) if only_here else f"{remaining} replicas of chunks",
+            description=_describe(only_here) if only_here else f"{remaining} chunk replicas",
             has_recipient=True,
             marker=dict(self._catching_up),
             obstacle=self._obstacle(staying),
@@ -402,7 +402,7 @@ class ChunkReplication:
             data = await self._store.read(closed) if chunk is None else chunk.encode()
             if data is not None:
                 return data
-        raise UnavailableError("this node doesn't hold the chunk; ask another node")
+        raise UnavailableError("this node doesn't hold the chunk; try another node")
 
 
 def _describe(chunks: Sequence[ClosedChunk]) -> str:

@@ -62,7 +62,7 @@ class EventStore(Protocol):
             MicroosError: Any error of `kernel.log.execute`.
         """
 
-    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
+    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """Update the retention policy and return the result."""
 
     async def end(self) -> int:

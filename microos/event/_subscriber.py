@@ -152,17 +152,17 @@ class ConsumerGroups:
         self.name = name
         self.publish_dead_letter = publish_dead_letter
         self.machine = GroupMachine()
-        self.members: list[GroupConsumer] = []
+        self.consumers: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",
-            "Events that were removed before a group has handled them.",
+            "Events that retention removed before a consumer group had handled them.",
             ["group"],
             registry=kernel.telemetry.metrics,
         )
         kernel.machines.register(self.machine, self._on_event)
 
     def _on_event(self, event: object) -> None:
-        for member in self.members:
+        for member in self.consumers:
             if isinstance(event, MachineRestored) or (
                 isinstance(event, GroupChanged) and event.group == member.declared.group
             ):
@@ -170,28 +170,28 @@ class ConsumerGroups:
 
     async def wait_joined(self) -> None:
         """Wait until every consumer on this node has joined its group or been rejected."""
-        for member in self.members:
+        for member in self.consumers:
             await member.has_joined.wait()
 
     def waiting(self) -> list[str]:
         """Return the names of the handlers that haven't joined their group yet."""
-        return [member.declared.name for member in self.members if not member.has_joined.is_set()]
+        return [member.declared.name for member in self.consumers if not member.has_joined.is_set()]
 
     async def _watch(self) -> None:
         """Keep this node's consumers out of their groups while it can't read new events."""
         clock, observe = self.kernel.runtime.clock, self.kernel.runtime.observe
         while True:
             await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
-            if not any(member.core for member in self.members):
+            if not any(member.core for member in self.consumers):
                 continue
             if why := await self._probe():
                 observe("event", ConsumersStalled(why))
-                for member in self.members:
+                for member in self.consumers:
                     member.stall()
                 while await self._probe():
                     pass
                 observe("event", ConsumersResumed())
-            for member in self.members:
+            for member in self.consumers:
                 member.resume()
 
     async def _probe(self) -> str:
@@ -225,7 +225,7 @@ class ConsumerGroups:
                 self._expired.labels(name).inc(count)
                 advice = (
                     "add members to the group, or keep events longer with `microos event retention`"
-                    if group.members
+                    if group.consumers
                     else f"start a member of the group, or run `microos event delete-group {name}`"
                 )
                 self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
@@ -236,19 +236,18 @@ class ConsumerGroups:
         Raises:
             ValueError: If another handler in the same group has different topics.
         """
-        for member in self.members:
+        for member in self.consumers:
             other = member.declared
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
                 # Each event goes to only one of them, and the wrong one would skip it.
                 raise ValueError(
-                    f"{declared.name} and {other.name} are in group {declared.group!r}, but have "
-                    "different topics; choose another group for one of them, or declare one "
+                    f"{declared.name} and {other.name} are both in group {declared.group!r} but have different topics; choose another group for one of them, or declare one "
                     "handler for all these topics"
                 )
         member = GroupConsumer(self, declared, subscriber)
-        if not self.members:
+        if not self.consumers:
             self.kernel.tasks.on_start(self._watch)
-        self.members.append(member)
+        self.consumers.append(member)
         self.kernel.access.on_change.append(member.notify)
         self.kernel.tasks.on_start(member.run)
         self.kernel.shutdown.leases.stopping.callbacks.append(member.stop)
@@ -266,7 +265,7 @@ class GroupConsumer:
         self._clock = kernel.runtime.clock
         self._store = groups.store
         self._subscriber = subscriber
-        self._number = len(groups.members) + 1
+        self._number = len(groups.consumers) + 1
         self._selection = EventFilter(declared.patterns)
         self._changed = trio.Event()
         self._is_assigned = False
@@ -368,12 +367,12 @@ class GroupConsumer:
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
                 self.core = None
-                for each in self._groups.members:
+                for each in self._groups.consumers:
                     each.notify()
                 unregister()
 
     def _may_isolate(self) -> bool:
-        return not any(each.core and each.core.is_isolating for each in self._groups.members)
+        return not any(each.core and each.core.is_isolating for each in self._groups.consumers)
 
     async def _join(self, session: NodeSession) -> None:
         """Join the group, creating it if it doesn't exist."""
@@ -390,7 +389,7 @@ class GroupConsumer:
         if group is None or group.member(member) is None:
             return  # The session has ended, or this node has stalled and is leaving again.
         self._selection = group.selection()
-        if is_new and group.members[0][0] == member:
+        if is_new and group.consumers[0][0] == member:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
     async def _log_backlog(self, after: int, end: int) -> None:
@@ -503,7 +502,7 @@ class GroupConsumer:
                 await self._clock.sleep_until(now + RETRY_DELAY)
             else:
                 if page.missing:
-                    why = "no node can send some older events, so the group goes on without them"
+                    why = "some older events are unavailable on all nodes, so the group skips them"
                     self._report_failure("", why)
                 for found in page.events:
                     core.offer(found)
@@ -530,7 +529,7 @@ class GroupConsumer:
                 session.end("revoked")  # This cancels `_consume`.
             core.reported()
             self.notify()
-            for each in self._groups.members:
+            for each in self._groups.consumers:
                 each._progressed.unpark_all()  # It may have been waiting for its turn to isolate.
 
     # Handling.
@@ -622,12 +621,10 @@ class GroupConsumer:
                 return None
             if found.position in self._queued:
                 raise UnavailableError(
-                    f"{name} could not start within its timeout, which uses no attempt; look for "
-                    "a blocked event loop, or raise rpc.threads"
+                    f"{name} could not start within its timeout (this doesn't count as an attempt); check for a blocked event loop, or raise rpc.threads"
                 )
             raise UnavailableError(
-                f"{name} did not end in time and was cancelled; pass a longer timeout to "
-                "`Service.on`"
+                f"{name} timed out and was cancelled; pass a longer timeout to `Service.on`"
             )
         except MicroosError as error:
             # The handler's traceback is logged separately, and doesn't identify the event.
@@ -682,7 +679,7 @@ def _arguments(
         else:
             value = msgspec.Raw(packed_value(record, subscriber.value_type))
     except (ValueError, RecursionError) as error:
-        why = f"{endpoint} cannot get the value of the event: {error}"
+        why = f"{endpoint} cannot decode the event: {error}"
         raise RejectedError(why, endpoint=endpoint) from error
     arguments: tuple[object, ...] = (value, record.topic) if subscriber.takes_topic else (value,)
     if subscriber.takes_event:

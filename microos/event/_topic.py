@@ -67,8 +67,7 @@ def check_publishable(topic: str) -> None:
     check_topic(topic)
     if topic.startswith(PLATFORM_PREFIX):
         raise ValueError(
-            f"cannot publish to {topic!r}: topics that begin with {PLATFORM_PREFIX!r} belong to microos; "
-            "choose another one"
+            f"cannot publish to {topic!r}: the prefix {PLATFORM_PREFIX!r} is reserved for microos; choose another topic"
         )
 
 
@@ -82,16 +81,15 @@ def check_patterns(patterns: Sequence[str]) -> None:
     """
     if not 0 < len(patterns) <= limits.TOPIC_PATTERNS:
         raise ValueError(
-            f"a subscription has 1..{limits.TOPIC_PATTERNS} topics, as in 'order.*'; "
-            f"found {len(patterns)}"
+            f"expected 1 to {limits.TOPIC_PATTERNS} topic patterns, such as 'order.*', got {len(patterns)}"
         )
     for pattern in patterns:
         _check(pattern, "a topic")
         if pattern.rpartition(".")[2] in ("#", ">"):
-            raise ValueError(f"{pattern!r}: to select all topics below, write `**`")
+            raise ValueError(f"{pattern!r}: use `**` to match all subtopics")
         if any("*" in word and word not in ("*", "**") for word in pattern.split(".")):
             raise ValueError(
-                f"{pattern!r}: a wildcard replaces whole words: `order.*` or `order.**`"
+                f"{pattern!r}: a wildcard must be a whole segment, as in `order.*` or `order.**`"
             )
 
 
@@ -109,8 +107,7 @@ def _check(text: str, what: str) -> None:
     require_str(what, text)
     if not all(text.split(".")) or len(text) > limits.TOPIC_LENGTH:
         raise ValueError(
-            f"{what} is words joined by dots, with at most {limits.TOPIC_LENGTH} characters; "
-            f"found {text!r}"
+            f"{what} must be a dot-separated name of at most {limits.TOPIC_LENGTH} characters, got {text!r}"
         )
 
 

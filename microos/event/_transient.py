@@ -221,8 +221,7 @@ class MessageBus:
         packed = msgspec.Raw(data)
         if len(packed) > limits.MESSAGE_MAX:
             raise LimitError(
-                f"a message to {topic!r} has {len(packed)} bytes, and the limit is "
-                f"{limits.MESSAGE_MAX}; put the data into the store and publish its key"
+                f"a message to {topic!r} is {len(packed)} bytes, but the limit is {limits.MESSAGE_MAX}; put the data in the KV store and publish its key instead"
             )
         if receivers is None:
             receivers = self._find_targets(topic)
@@ -402,10 +401,7 @@ class MessageBus:
             self._overloaded.pop(name, None)
         elif name not in self._overloaded:
             self._overloaded[name] = None
-            why = (
-                f"{name} has too many messages to handle, so it refuses further ones; "
-                "make it faster, or add a member to its group"
-            )
+            why = f"{name} is overloaded and is rejecting messages; speed it up, or add a subscriber to its group"
             self.failed(sent, why)
         return has_room
 
@@ -427,7 +423,7 @@ class MessageBus:
             name, arguments, sender, deadline, 1, NO_METADATA, 0, sent.span, is_own=True
         )
         failure: str | None = (
-            f"{name} did not end within {subscriber.timeout:g} s and was cancelled; "
+            f"{name} timed out after {subscriber.timeout:g} s and was cancelled; "
             "pass a longer timeout to `Service.on`"
         )
         try:
@@ -466,7 +462,7 @@ class MessageBus:
         if len(self._readers) >= limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
                 f"this node already has {len(self._readers)} subscriptions, which is the limit; "
-                "subscribe to a pattern such as `user.*`, and select the messages yourself",
+                "subscribe to a pattern such as `user.*`, and filter the messages yourself",
                 reason="count",
             )
         # Announce first, so that a failure leaves no state behind to break later announcements.

@@ -306,14 +306,14 @@ def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
             while [event.value for event in await node.event.search(topic)] != [*values]:
                 await cluster.sleep(1.0)
 
-        await node.event.keep(quotas={"full": 1})
+        await node.event.retention(quotas={"full": 1})
         for number in range(5):
             await orders.put("o", number, publish={"full": number, "free": number})
         await published("free", 0, 1, 2, 3, 4)
         await orders.put("o", 5, publish={"free": 5})
         await published("free", 0, 1, 2, 3, 4, 5)
         assert await node.event.search("full") == []
-        await node.event.keep(quotas={"full": 0})
+        await node.event.retention(quotas={"full": 0})
         await published("full", 0, 1, 2, 3, 4)
 
     run_cluster(scenario, 1, seed=8, within=300.0)

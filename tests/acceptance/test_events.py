@@ -237,7 +237,7 @@ def key_of(cluster: Cluster, machine: int) -> str:
     """Return a key whose events the member on a machine handles."""
     node = cluster[machine]
     state = node.event._groups_of_node.machine.groups["mailer"]
-    names = {member: found.node for member, found in state.members}
+    names = {member: found.node for member, found in state.consumers}
     for number in range(10_000):
         owner = state.partitions[key_hash(str(number), 0) % PARTITIONS].owner
         if owner is not None and names[owner] == node.name:
@@ -370,12 +370,14 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
             await topic.publish_many(range(begin, begin + 40), keys=["k"] * 40)
             await cluster.sleep(1.0)
             assert fast.values == [*range(begin + 40)]
-            behind = {group.name: group.behind for group in await cluster[2].event.groups()}
+            behind = {group.name: group.lag for group in await cluster[2].event.groups()}
             assert behind == {"slow": begin + 40, "fast": 0}
             await cluster.sleep(5.0)
         assert slow.values == [0]
         partitions = cluster[0].event._groups_of_node.machine.groups["slow"].partitions
-        assert sum(len(each.progress.open) for each in partitions) == limits.EVENTS_PENDING_PER_KEY
+        assert (
+            sum(len(each.progress.pending) for each in partitions) == limits.EVENTS_PENDING_PER_KEY
+        )
 
         resumed.set()
         await cluster.wait_until(lambda: slow.values == [*range(400)], 10.0)
@@ -465,7 +467,9 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
-        await cluster[0].event.keep(seconds=240)  # A chunk is closed after a tenth of a minute.
+        await cluster[0].event.retention(
+            seconds=240
+        )  # A chunk is closed after a tenth of a minute.
         for round in range(4):
             for number, topic in enumerate(("order.placed", "payment.made", "parcel.sent")):
                 for key in ("order-7", f"order-{round}0"):
@@ -558,12 +562,12 @@ def test_events_are_kept_for_their_time_and_size_during_an_hour() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         events = cluster[0].event
-        await events.keep(seconds=600)
+        await events.retention(seconds=600)
         topic = events.topic("load.measured", bytes)
         published: list[float] = []
         for number in range(360):
             if number == 240:
-                await events.keep(seconds=600, size=300_000)
+                await events.retention(seconds=600, size=300_000)
             await topic.publish(bytes(10_000))
             published.append(cluster.now)
             if number % 6 == 5:
@@ -589,7 +593,7 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, slow, fast)
-        await cluster[0].event.keep(seconds=24)
+        await cluster[0].event.retention(seconds=24)
         await cluster[0].event.topic("order.placed").publish_many(range(100))
         for _ in range(30):
             await cluster.sleep(1.0)
@@ -724,15 +728,15 @@ def test_a_group_is_deleted_once_it_has_no_members() -> None:
             while not await events.groups():
                 await cluster.sleep(0.1)
         with pytest.raises(microos.ConflictError):
-            await events.forget("mailer")
+            await events.delete_group("mailer")
         cluster.crash(2)
         with trio.fail_after(60.0):
-            while (await events.groups())[0].members:
+            while (await events.groups())[0].consumers:
                 await cluster.sleep(1.0)
-        await events.forget("mailer")
+        await events.delete_group("mailer")
         assert await events.groups() == []
         with pytest.raises(microos.RejectedError, match="there is no group 'mailer'"):
-            await events.forget("mailer")
+            await events.delete_group("mailer")
 
     run_cluster(
         scenario, 3, seed=1, settings=SETTINGS, services=lambda n: [mails] if n == 2 else []

@@ -102,7 +102,7 @@ DAMAGES: dict[str, Damage] = {
         seen,
         logged=(Line(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}, node="c"),),
     ),
-    "warning: the group mailer is 5000": group(behind=5000),
+    "warning: the group mailer is 5000": group(lag=5000),
     "warning: the group mailer fails to handle 1 event": group(failing=1),
 }
 

@@ -245,7 +245,7 @@ class Clients:
 
     async def lag(self) -> int:
         """Return how many events the consumer group has yet to handle."""
-        return sum(group.behind for group in await self._node.event.groups())
+        return sum(group.lag for group in await self._node.event.groups())
 
     # Unconditional store operations.
 

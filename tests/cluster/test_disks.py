@@ -54,7 +54,7 @@ def test_config_writes_do_not_fill_a_disk_for_good(snapshot_after_bytes: int) ->
 def test_events_with_a_size_limit_do_not_fill_a_disk_for_good() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.keep(size=4 * MIB)
+        await cluster[0].event.retention(size=4 * MIB)
         cluster.machines[0].platter.capacity = 24 * MIB
         topic = cluster[0].event.topic("photo.taken", bytes)
         for _ in range(150):
@@ -94,7 +94,7 @@ def test_space_is_free_soon_after_fewer_events_are_kept() -> None:
 
         assert min(files()) > 3
         platter.before = fail_once
-        await cluster[0].event.keep(size=1 * MIB)
+        await cluster[0].event.retention(size=1 * MIB)
         await cluster.wait_until(lambda: max(files()) <= 1, 5.0, "the old files were deleted")
         assert failed
 
@@ -119,7 +119,7 @@ def test_events_stop_before_a_disk_has_no_room_for_config_and_locks() -> None:
                 pass
         assert {node.statistics().storage for node in cluster.nodes} == {"ok"}
 
-        await cluster[0].event.keep(size=4 * MIB)
+        await cluster[0].event.retention(size=4 * MIB)
         await cluster.sleep(30.0)
         await topic.publish(b"last")
 

@@ -57,7 +57,7 @@ def test_ids_are_found_for_ten_minutes_also_after_a_snapshot() -> None:
     window, known, time = IdWindow(IdWindowSnapshot()), dict[str, tuple[int, int]](), 0
     for position in range(1, 20_000):
         time += random.choice((0, 1000, WINDOW // 1000))
-        window.forget(time)
+        window.expire(time)
         if position % 1000 == 0:
             window = IdWindow(decode(encode(window.snapshot())))
             window.check()

@@ -35,7 +35,7 @@ def test_a_group_waits_for_events_that_no_node_can_send_now(
     async def scenario(cluster: Cluster) -> None:
         nonlocal is_ready
         await cluster.ready()
-        await cluster[0].event.keep(seconds=240)  # A chunk is closed after 10 s.
+        await cluster[0].event.retention(seconds=240)  # A chunk is closed after 10 s.
         await cluster[0].event.topic("order.placed").publish(1)
         await cluster.sleep(15)
         await cluster[0].event.topic(later).publish(2)

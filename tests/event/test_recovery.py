@@ -49,7 +49,7 @@ def lasting(seconds: float) -> Callable[[Run], Awaitable[None]]:
 
 async def consumers(cluster: Cluster, machine: int) -> set[str]:
     (group,) = await cluster[machine].event.groups()
-    return set(group.members)
+    return set(group.consumers)
 
 
 @pytest.mark.sim
@@ -159,7 +159,7 @@ def test_poison_event_becomes_the_only_dead_letter_of_all_groups(attempts: int) 
         await settled(cluster, mailer, billing)
         await cluster[0].event.topic("order.placed", int).publish_many(range(5))
         await cluster.sleep(1.0)
-        while any(group.behind for group in await cluster[0].event.groups()):
+        while any(group.lag for group in await cluster[0].event.groups()):
             await cluster.sleep(1.0)
 
         (letter,) = await cluster[0].event.search("order.placed.dlq")

@@ -172,15 +172,15 @@ def test_events_in_the_log_conform() -> None:
         await cluster.ready()
         await conform([cluster[0], cluster[3]])
 
-        await cluster[0].event.keep(quotas={"small": 1500})
+        await cluster[0].event.retention(quotas={"small": 1500})
         with pytest.raises(ValueError, match=r"'small\.\*' is not a topic"):
-            await cluster[0].event.keep(quotas={"small.*": 1500})
+            await cluster[0].event.retention(quotas={"small.*": 1500})
         small = cluster[3].event.topic("small", bytes)
         with pytest.raises(LimitError, match="its quota is 1500"):
             await small.publish_many([bytes(1000), bytes(1000)])
         assert await cluster[0].event.search("small") == []
 
-        await cluster[0].event.keep(quotas={"large": 700_000})
+        await cluster[0].event.retention(quotas={"large": 700_000})
         with pytest.raises(UncertainError, match="only the first 1 of 2 events") as raised:
             await cluster[3].event.topic("large", bytes).publish_many([bytes(600_000)] * 2)
         assert raised.value.facts["stored"] == len(await cluster[0].event.search("large")) == 1
@@ -340,7 +340,9 @@ async def test_group_handles_events_of_redis_after_a_member_has_crashed(server: 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run)  # The block waits until this process has ended.
                 await trio.to_thread.run_sync(
-                    eventually, lambda: len(groups["mailer"].members) == 2, "there are two members"
+                    eventually,
+                    lambda: len(groups["mailer"].consumers) == 2,
+                    "there are two members",
                 )
                 await client.event.topic("order.placed", int).publish_many(range(40))
                 await done.wait()
@@ -386,10 +388,10 @@ async def test_redis_stores_all_events_or_none_and_removes_old_ones(server: Serv
         redis.config_set("maxmemory", 0)
         assert await member.event.search() == []
         with pytest.raises(RejectedError, match="quotas of topics need the log"):
-            await client.event.keep(quotas={"order.placed": 1})
+            await client.event.retention(quotas={"order.placed": 1})
 
         stream, state = member.event._store._stream, member.event._store._state  # type: ignore[attr-defined]
-        await member.event.keep(size=limits.MIB)
+        await member.event.retention(size=limits.MIB)
         for _ in range(6):
             await topic.publish_many([bytes(100_000)] * 5)
             redis.hset(state, "ms", 0)  # Old events are removed once per second.

@@ -30,7 +30,7 @@ def test_member_takes_over_partitions_after_its_store_has_failed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         groups = cluster[0].event._groups_of_node.machine.groups
-        await cluster.wait_until(lambda: [len(g.members) for g in groups.values()] == [3], 30.0)
+        await cluster.wait_until(lambda: [len(g.consumers) for g in groups.values()] == [3], 30.0)
         store, failures = cluster[0].event._store, [1, 2, 3]
         end = store.end
 
@@ -188,7 +188,7 @@ def test_group_accepts_only_members_with_the_same_topics() -> None:
         (topic,) = groups["orders"].patterns
         await cluster[0].event.topic(topic, int).publish_many(range(50))
         await cluster.wait_until(lambda: len(handled) == 50, 60.0)
-        assert len(groups["orders"].members) == 1
+        assert len(groups["orders"].consumers) == 1
 
         # As in an upgrade: the other one takes over.
         first = ("order.placed", "order.paid").index(topic)
@@ -234,7 +234,7 @@ def test_event_that_a_handler_takes_has_its_value_and_is_not_failing() -> None:
         await cluster[0].event.topic("order.placed", int).publish(7)
         await cluster.sleep(1.0)
         (group,) = await cluster[0].event.groups()
-        assert (values, group.behind, group.failing) == ([7], 1, 0)
+        assert (values, group.lag, group.failing) == ([7], 1, 0)
 
     run_cluster(scenario, 1, services=lambda _: [shop])
 

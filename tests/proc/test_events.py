@@ -129,11 +129,11 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
             (found,) = json.loads(event("groups --json")[1][0])
             return dict(found)
 
-        eventually(lambda: group()["behind"] == 0, "everything is handled")
-        expected = {"name": "mailer", "patterns": ["mail.*"], "members": ["mailer-1"]}
-        assert group() == {**expected, "behind": 0, "failing": 0}
+        eventually(lambda: group()["lag"] == 0, "everything is handled")
+        expected = {"name": "mailer", "patterns": ["mail.*"], "consumers": ["mailer-1"]}
+        assert group() == {**expected, "lag": 0, "failing": 0}
         refused = event("delete-group mailer")
-        assert (refused[0], "members" in refused[2]) == (5, True)
+        assert (refused[0], "consumers" in refused[2]) == (5, True)
     assert handled == ["hello"]
     eventually(lambda: event("delete-group mailer")[0] == 0, "the group has no members")
     assert json.loads(event("groups --json")[1][0]) == []

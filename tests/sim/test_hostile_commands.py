@@ -100,7 +100,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
                 encode(nonsense.of(EventRecord)) for _ in range(rng.randrange(3))
             ),
             "topic": one_of("t", "u"),
-            "member": one_of(0, 1),
+            "consumer": one_of(0, 1),
             "ProposeRingEpoch.members": one_of(members, members[:2], ()),
             "ProposeRingEpoch.number": lambda: ring.state.number + 1,
             "ProposeRingEpoch.digest": lambda: digest(members[: rng.choice([2, 3])], 3),

@@ -262,11 +262,11 @@ async def chain(
         yield _sendable(event, caller)
 
 
-@operation("event.groups", scope="event:read", show=table("name patterns members behind failing"))
+@operation("event.groups", scope="event:read", show=table("name patterns consumers lag failing"))
 async def groups(node: Node) -> list[GroupInfo]:
     """List the groups of durable subscribers.
 
-    `behind` counts the events that a group has not handled yet, up to 10000. `failing` counts those
+    `lag` counts the events that a group has not handled yet, up to 10000. `failing` counts those
     among them whose handler has raised. They will be handled again.
 
     Example:
@@ -314,7 +314,7 @@ async def delete_group(
     Example:
         microos event delete-group mailer
     """
-    await node.event.forget(group, timeout=timeout)
+    await node.event.delete_group(group, timeout=timeout)
     return GroupDeleted(group)
 
 
@@ -347,7 +347,9 @@ async def set_retention(
         microos event retention
         microos event retention --max-age 48h --size 2GB --quota sensor.read=500MB
     """
-    retention = await node.event.keep(seconds=seconds, size=size, quotas=quotas, timeout=timeout)
+    retention = await node.event.retention(
+        seconds=seconds, size=size, quotas=quotas, timeout=timeout
+    )
     return project(RetentionPolicy, retention)
 
 

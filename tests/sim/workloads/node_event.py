@@ -106,7 +106,7 @@ class EventUsers:
         """Publish until `stop_ns`, then read all events."""
         events, topic = self._events, node.event.topic(TOPIC, Order)
         await self._repeat(
-            lambda: node.event.keep(seconds=events.keep_seconds, size=events.keep_bytes)
+            lambda: node.event.retention(seconds=events.keep_seconds, size=events.keep_bytes)
         )
         for number in count():
             think_ns = exponential(self._chance.getrandbits(64), events.think_ns)

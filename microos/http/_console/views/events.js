@@ -8,11 +8,11 @@ import { EmptyState, NodeLink, PickList, StatusIcon } from "../widgets.js";
 
 const MAX_LAG = 10000; // A node stops counting here.
 
-const isHealthy = (group) => group.members.length > 0 && !group.failing;
+const isHealthy = (group) => group.consumers.length > 0 && !group.failing;
 
 function GroupRow({ group }) {
-  const { name, members, failing, behind: lag } = group;
-  const links = members.map(
+  const { name, consumers, failing, lag } = group;
+  const links = consumers.map(
     (node, i) => html`
       ${i > 0 && ", "}
       <${NodeLink} name=${node} />
@@ -70,7 +70,7 @@ function Groups({ groups }) {
         )}
       </tbody>
     </table>
-    ${groups.filter(({ members }) => !members.length).map(renderWarning)}
+    ${groups.filter(({ consumers }) => !consumers.length).map(renderWarning)}
   `;
 }
 
