@@ -196,7 +196,7 @@ class Node(Handle):
             PlatformEvents(kernel, self.event, kernel.name)
         for service in self._services:
             for endpoint, durable in service._durable_subscribers:
-                self.event._groups_of_node.add(durable, host.subscriber(endpoint))
+                self.event._consumer_groups.add(durable, host.subscriber(endpoint))
         self.db = Databases(
             kernel, self.discovery, self.router, self.config, self.event, kernel.name, self._offer
         )
@@ -467,10 +467,10 @@ class Node(Handle):
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
         with clock.timeout_at(deadline):
-            await self.event._groups_of_node.wait_joined()
+            await self.event._consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
             await self._auth.own_token.has_tried.wait()
-        waiting = self.event._groups_of_node.waiting()
+        waiting = self.event._consumer_groups.waiting()
         if waiting:
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its group "

@@ -39,7 +39,7 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
     platform_after: int = 0
     """Events on platform topics match only after this position."""
 
-    def selects_topic(self, topic: str) -> bool:
+    def matches_topic(self, topic: str) -> bool:
         """Return whether any of the patterns matches `topic`."""
         return any(topic_matches(pattern, topic) for pattern in self.patterns)
 
@@ -48,7 +48,7 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
         """Whether matching requires decoding each record, because the chunk index isn't enough."""
         return bool(self.key or self.origin or self.metadata or self.since > 0 or self.until < inf)
 
-    def selects_record(self, record: EventRecord) -> bool:
+    def matches_record(self, record: EventRecord) -> bool:
         """Return whether a record matches. The caller has checked its topic and partition."""
         return (
             self.key in ("", record.key)
@@ -91,12 +91,12 @@ class EventChunk:
         """The positions of the first and last events. The chunk must not be empty."""
         return self._positions[0], self._positions[-1]
 
-    def add(self, topic: str, found: StoredEvent) -> None:
-        self._positions.append(found.position)
+    def add(self, topic: str, stored: StoredEvent) -> None:
+        self._positions.append(stored.position)
         self._numbers.append(self.topics.setdefault(topic, len(self.topics)))
-        self._keys.append(found.key)
-        self._records.append(found.record)
-        self.size += len(found.record)
+        self._keys.append(stored.key)
+        self._records.append(stored.record)
+        self.size += len(stored.record)
 
     def indexes(self, after: int, *, reverse: bool = False) -> range:
         """Return the indexes of the events after a position.
@@ -107,25 +107,26 @@ class EventChunk:
             return range(bisect_left(self._positions, after) - 1, -1, -1)
         return range(bisect_right(self._positions, after), len(self._records))
 
-    def select(self, selection: EventFilter, indexes: range) -> Iterator[StoredEvent]:
+    def select(self, event_filter: EventFilter, indexes: range) -> Iterator[StoredEvent]:
         """Yield the events at `indexes` that match the filter."""
-        wanted = [selection.selects_topic(topic) for topic in self.topics]
-        if not any(wanted) or not selection.partitions:
+        matches = [event_filter.matches_topic(topic) for topic in self.topics]
+        if not any(matches) or not event_filter.partitions:
             return
-        key = key_hash(selection.key, 0) if selection.key else None
-        partitions, needs_record = selection.partitions, selection.needs_record
+        key = key_hash(event_filter.key, 0) if event_filter.key else None
+        partitions, needs_record = event_filter.partitions, event_filter.needs_record
         numbers, keys = self._numbers, self._keys
         after = [
-            selection.platform_after * topic.startswith(PLATFORM_PREFIX) for topic in self.topics
+            event_filter.platform_after * topic.startswith(PLATFORM_PREFIX) for topic in self.topics
         ]
         for i in indexes:
             if (
-                wanted[numbers[i]]
+                matches[numbers[i]]
                 and (key is None or keys[i] == key)
                 and partitions >> keys[i] % PARTITIONS & 1
                 and self._positions[i] > after[numbers[i]]
                 and not (
-                    needs_record and not selection.selects_record(decode_record(self._records[i]))
+                    needs_record
+                    and not event_filter.matches_record(decode_record(self._records[i]))
                 )
             ):
                 yield StoredEvent(self._positions[i], keys[i], self._records[i])

@@ -86,7 +86,7 @@ class ChunkStore:
         if self._machine.keeps_files:
             await self._write(closed.file, data)
         else:
-            self._machine.remember(closed, decode_chunk(data))
+            self._machine.cache(closed, decode_chunk(data))
 
     async def flush(self) -> None:
         """Write the chunks that exist only in memory.

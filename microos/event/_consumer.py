@@ -73,37 +73,37 @@ NOT_STARTED_DELAY = 1.0
 class EventDelivery(msgspec.Struct, frozen=True):
     """An instruction to run the handler on an event."""
 
-    found: StoredEvent
+    stored: StoredEvent
     attempt: int
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
     """An event that the group has given up on."""
 
-    found: StoredEvent
+    stored: StoredEvent
     attempts: int
-    why: str
+    reason: str
 
     def record(self, group: str) -> EventRecord:
         """Return the record to publish on the dead letter topic."""
-        record = decode_record(self.found.record)
+        record = decode_record(self.stored.record)
         metadata = {
             **record.metadata,
-            FAILED_ID: id_of(record, self.found.position),
+            FAILED_ID: id_of(record, self.stored.position),
             FAILED_GROUP: group,
-            FAILED_REASON: self.why[: limits.EVENT_STRING_LENGTH],
+            FAILED_REASON: self.reason[: limits.EVENT_STRING_LENGTH],
             FAILED_ATTEMPTS: str(self.attempts),
         }
         return msgspec.structs.replace(
             record,
             topic=record.topic + DEAD_LETTER_SUFFIX,
-            id=f"{self.found.position:x}/{group}",
+            id=f"{self.stored.position:x}/{group}",
             metadata=metadata,
         )
 
 
 class _PendingEvent(msgspec.Struct, eq=False):
-    found: StoredEvent
+    stored: StoredEvent
     attempts: int = 0
     """The number of attempts that have started."""
     is_running: bool = False
@@ -116,7 +116,7 @@ class _PendingEvent(msgspec.Struct, eq=False):
     """Whether its next attempt has been announced."""
     due: float = -inf
     """The earliest time of its redelivery, on the node's clock."""
-    why: str = ""
+    reason: str = ""
     """Why the last attempt failed."""
 
     @property
@@ -130,7 +130,7 @@ class _PartitionCursor(msgspec.Struct, eq=False):
     """Every event up to here has been read, except those covered by `inherited` and `lagging`."""
     inherited: dict[int, UnackedEvent]
     """The previous owner's unacknowledged events that haven't been read again yet, by position."""
-    later: dict[int, int]
+    lagging: dict[int, int]
     """Maps each key that lags behind `position` to the position up to which it has been read."""
     doubtful: int
     """The previous owner may have started the events up to this position."""
@@ -143,9 +143,9 @@ class _PartitionCursor(msgspec.Struct, eq=False):
     running: int = 0
     is_read: bool = False
     """Whether the current read covers this partition. If not, it waits for a later read."""
-    again: set[int] = set()
+    rereading: set[int] = set()
     """The keys in `lagging` that the current read covers."""
-    leaves: bool = False
+    is_revoked: bool = False
     """Whether the partition is to be released as soon as nothing is running."""
     has_progress: bool = False
     """Whether there is uncommitted progress."""
@@ -175,7 +175,7 @@ class ConsumerCore:
         self._parallel = parallel
         self._may_isolate = may_isolate
         self._partitions: dict[int, _PartitionCursor] = {}
-        self._lacks_read = False
+        self._read_omits_partition = False
         """Whether the current read omits a partition."""
         self._revoked: dict[int, _PartitionCursor] = {}
         """The subset of `_partitions` that is released as soon as nothing is running."""
@@ -192,12 +192,12 @@ class ConsumerCore:
         """The events that await redelivery, as a heap of (due, position, event)."""
         self._announced: list[_PendingEvent] = []
         """The events that can start as soon as the commit in flight has been applied."""
-        self._next: list[_PendingEvent] = []
+        self._startable: list[_PendingEvent] = []
         """The announced events that can start now."""
         self._dead: list[_PendingEvent] = []
-        self._given: frozenset[int] = frozenset()
+        self._releasing: frozenset[int] = frozenset()
         """The partitions that the commit in flight releases."""
-        self._reports = 0
+        self._commits = 0
         self._running = 0
         self._suspect: _PendingEvent | None = None
         """The suspect that is announced or running. While it is set, no other event may start."""
@@ -213,14 +213,14 @@ class ConsumerCore:
         Args:
             end: The position of the newest event in the log.
         """
-        self._lacks_read = True
+        self._read_omits_partition = True
         inherited = {event.position: event for event in progress.pending}
         doubtful = end if progress.crashes else 0
         self._partitions[progress.partition] = _PartitionCursor(
             progress.partition,
             progress.position,
             inherited,
-            dict(progress.later),
+            dict(progress.lagging),
             doubtful,
             progress.crashes,
         )
@@ -229,7 +229,7 @@ class ConsumerCore:
         """Start no more events from a partition, and release it once it is idle."""
         if partition in self._partitions:
             self._revoked[partition] = self._partitions[partition]
-            self._revoked[partition].leaves = True
+            self._revoked[partition].is_revoked = True
 
     def leave(self) -> None:
         """Revoke all partitions, and commit the running attempts as if they hadn't started.
@@ -245,30 +245,30 @@ class ConsumerCore:
     @property
     def partitions(self) -> frozenset[int]:
         """The assigned partitions, including those whose release hasn't been committed yet."""
-        return frozenset(self._partitions) | self._given
+        return frozenset(self._partitions) | self._releasing
 
     # Reading.
 
     def next_read(self) -> tuple[int, int] | None:
         """Return the position to read after and a partition bit mask, or None if all are full."""
         after, partitions = inf, 0
-        self._lacks_read = False
+        self._read_omits_partition = False
         has_room = self._bytes < limits.EVENTS_PENDING_BYTES
         for each in self._partitions.values():  # Hot path: 64 iterations for every event.
             # `read_until` only advances the partitions that are marked here.
-            each.is_read = (has_room and not each.pending and not each.leaves) or self._can_read(
-                each
-            )
+            each.is_read = (
+                has_room and not each.pending and not each.is_revoked
+            ) or self._can_read(each)
             if not each.is_read:
-                self._lacks_read = True
+                self._read_omits_partition = True
                 continue
             if each.position < after:
                 after = each.position
             partitions |= 1 << each.number
-            if each.later:
-                each.again = {key for key in each.later if self._needs_more(key)}
-                later = [until for key, until in each.later.items() if key in each.again]
-                after = min([after, *later])
+            if each.lagging:
+                each.rereading = {key for key in each.lagging if self._needs_more(key)}
+                lagging = [until for key, until in each.lagging.items() if key in each.rereading]
+                after = min([after, *lagging])
             if each.inherited:
                 after = min(after, min(each.inherited) - 1)
         return (int(after), partitions) if partitions else None
@@ -276,20 +276,20 @@ class ConsumerCore:
     @property
     def waits_for_read(self) -> bool:
         """Whether a partition needs events that the current read doesn't cover."""
-        return self._lacks_read and any(
+        return self._read_omits_partition and any(
             not each.is_read and self._can_read(each) for each in self._partitions.values()
         )
 
     def _can_read(self, partition: _PartitionCursor) -> bool:
         # Hysteresis: a partition that filled up isn't read again until it is half empty.
-        most = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
+        limit = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
         return (
-            not partition.leaves
-            and len(partition.pending) < most
+            not partition.is_revoked
+            and len(partition.pending) < limit
             and self._bytes < limits.EVENTS_PENDING_BYTES
         )
 
-    def _room(self, key: int) -> int:
+    def _key_capacity(self, key: int) -> int:
         """Return how many more events with this key may be held in memory."""
         queue = self._queues.get(key) if self._ordered else None
         if queue is None:
@@ -300,49 +300,49 @@ class ConsumerCore:
     def _needs_more(self, key: int) -> bool:
         """Return whether a lagging key has drained enough to read more of its events."""
         # Catching up rereads the events of other keys too, so it isn't worth doing for a few.
-        return self._room(key) >= limits.EVENTS_PENDING_PER_KEY // 2
+        return self._key_capacity(key) >= limits.EVENTS_PENDING_PER_KEY // 2
 
-    def offer(self, found: StoredEvent) -> None:
+    def offer(self, stored: StoredEvent) -> None:
         """Accept the next event of the current read."""
-        partition = self._partitions.get(found.key % PARTITIONS)
+        partition = self._partitions.get(stored.key % PARTITIONS)
         if partition is None or not partition.is_read:
             return
-        is_behind = found.key in partition.later
-        is_new = found.position > partition.later.get(found.key, partition.position)
-        if is_new and is_behind and found.key not in partition.again:
+        is_lagging = stored.key in partition.lagging
+        is_new = stored.position > partition.lagging.get(stored.key, partition.position)
+        if is_new and is_lagging and stored.key not in partition.rereading:
             return  # Earlier events with this key must be read first.
-        if not is_new and found.position not in partition.inherited:
+        if not is_new and stored.position not in partition.inherited:
             return
         if not self._can_read(partition):
-            self._advance(partition, found.position - 1)
+            self._advance(partition, stored.position - 1)
             partition.is_read = False
-            self._lacks_read = True
+            self._read_omits_partition = True
             return
-        if is_new and self._room(found.key) <= 0:
-            partition.later.setdefault(found.key, found.position - 1)
-            partition.again.discard(found.key)
+        if is_new and self._key_capacity(stored.key) <= 0:
+            partition.lagging.setdefault(stored.key, stored.position - 1)
+            partition.rereading.discard(stored.key)
             return
-        partition.position = max(partition.position, found.position)
-        if is_behind:
-            partition.later[found.key] = max(partition.later[found.key], found.position)
-        event = self._open(partition, found)
-        partition.pending[found.position] = event
+        partition.position = max(partition.position, stored.position)
+        if is_lagging:
+            partition.lagging[stored.key] = max(partition.lagging[stored.key], stored.position)
+        event = self._new_pending(partition, stored)
+        partition.pending[stored.position] = event
         partition.has_progress = True
-        self._bytes += len(found.record)
-        queue = self._queues.setdefault(self._queue_of(found), deque())
+        self._bytes += len(stored.record)
+        queue = self._queues.setdefault(self._queue_of(stored), deque())
         queue.append(event)
         if len(queue) == 1:
-            self._enter(event)
+            self._enqueue(event)
 
-    def _open(self, partition: _PartitionCursor, found: StoredEvent) -> _PendingEvent:
+    def _new_pending(self, partition: _PartitionCursor, stored: StoredEvent) -> _PendingEvent:
         """Build the state of a newly read event, including what previous owners committed."""
-        event = _PendingEvent(found, is_doubtful=found.position <= partition.doubtful)
+        event = _PendingEvent(stored, is_doubtful=stored.position <= partition.doubtful)
         if event.is_doubtful:
             partition.doubted += 1
             event.needs_announcing = partition.crashes > 1 or partition.doubted <= ANNOUNCED_EVENTS
             if partition.doubted >= DOUBTFUL_EVENTS:
                 partition.doubtful = 0
-        known = partition.inherited.pop(found.position, None)
+        known = partition.inherited.pop(stored.position, None)
         if known is not None:
             event.attempts = known.attempts
             event.crashes = known.crashes + known.is_running
@@ -350,7 +350,7 @@ class ConsumerCore:
             if event.crashes > SUSPECT_CRASHES:
                 # It crashed alone, which shows that it also reached its handler the other times.
                 event.attempts = max(event.attempts, event.crashes)
-            event.why = (
+            event.reason = (
                 "the process crashed each time its handler ran"
                 if event.crashes
                 else "the consumer that failed to handle it has left the group"
@@ -360,8 +360,8 @@ class ConsumerCore:
     def read_until(self, position: int) -> None:
         """Record that every event up to `position` has been offered."""
         for each in self._partitions.values():  # Hot path: 64 iterations for every event.
-            if each.is_read and not each.leaves:
-                if each.later or each.inherited:
+            if each.is_read and not each.is_revoked:
+                if each.lagging or each.inherited:
                     self._advance(each, position)
                 elif position > each.position:
                     each.position = position
@@ -369,22 +369,22 @@ class ConsumerCore:
     def _advance(self, partition: _PartitionCursor, position: int) -> None:
         """Record that every event of `partition` up to `position` has been offered."""
         partition.position = max(partition.position, position)
-        for key in [key for key in partition.later if key in partition.again]:
-            partition.later[key] = max(partition.later[key], position)
-            if partition.later[key] >= partition.position:
-                del partition.later[key]
+        for key in [key for key in partition.lagging if key in partition.rereading]:
+            partition.lagging[key] = max(partition.lagging[key], position)
+            if partition.lagging[key] >= partition.position:
+                del partition.lagging[key]
                 partition.has_progress = True
-        partition.again = set()
-        for gone in [each for each in partition.inherited if each <= position]:
-            del partition.inherited[gone]  # It has expired, or will be read again later.
+        partition.rereading = set()
+        for removed in [each for each in partition.inherited if each <= position]:
+            del partition.inherited[removed]  # It has expired, or will be read again later.
             partition.has_progress = True
 
-    def _queue_of(self, found: StoredEvent) -> int:
-        return found.key if self._ordered else found.position
+    def _queue_of(self, stored: StoredEvent) -> int:
+        return stored.key if self._ordered else stored.position
 
-    def _enter(self, event: _PendingEvent) -> None:
+    def _enqueue(self, event: _PendingEvent) -> None:
         """Put an event into the queue that matches its state."""
-        position = event.found.position
+        position = event.stored.position
         may_be_innocent = 0 < event.crashes <= SUSPECT_CRASHES
         if event.attempts >= self._attempts and not may_be_innocent:
             self._dead.append(event)
@@ -409,21 +409,21 @@ class ConsumerCore:
         while self._delayed and self._delayed[0][0] <= now:
             event = heappop(self._delayed)[2]
             event.due = -inf
-            self._enter(event)
-        taken: list[EventDelivery | DeadLetter] = []
+            self._enqueue(event)
+        work: list[EventDelivery | DeadLetter] = []
         dead, self._dead = self._dead, []
-        taken += [
-            DeadLetter(event.found, event.attempts, event.why)
+        work += [
+            DeadLetter(event.stored, event.attempts, event.reason)
             for event in dead
-            if self._begin(event)
+            if self._mark_running(event)
         ]
-        begins, self._next = self._next, []
+        begins, self._startable = self._startable, []
         for event in begins:
-            self._deliver(event, taken)
+            self._deliver(event, work)
         # Leave slots for the events to announce, or a backlog would starve them.
-        while self._ready and self._places > len(self._doubtful):
-            self._deliver(self._ready.popleft(), taken)
-        return taken
+        while self._ready and self._free_slots > len(self._doubtful):
+            self._deliver(self._ready.popleft(), work)
+        return work
 
     @property
     def is_isolating(self) -> bool:
@@ -431,23 +431,23 @@ class ConsumerCore:
         return self._suspect is not None
 
     @property
-    def _places(self) -> int:
+    def _free_slots(self) -> int:
         """How many more events may start now."""
         if self._suspects or self._suspect is not None:
             return 0
-        return self._parallel - self._running - len(self._announced) - len(self._next)
+        return self._parallel - self._running - len(self._announced) - len(self._startable)
 
-    def _deliver(self, event: _PendingEvent, taken: list[EventDelivery | DeadLetter]) -> None:
-        if self._begin(event):
+    def _deliver(self, event: _PendingEvent, work: list[EventDelivery | DeadLetter]) -> None:
+        if self._mark_running(event):
             event.attempts += 1
-            taken.append(EventDelivery(event.found, event.attempts))
+            work.append(EventDelivery(event.stored, event.attempts))
         elif event is self._suspect:
             self._suspect = None
 
-    def _begin(self, event: _PendingEvent) -> bool:
+    def _mark_running(self, event: _PendingEvent) -> bool:
         """Mark an event as running, or return False if its partition has been revoked."""
-        partition = self._partitions.get(event.found.key % PARTITIONS)
-        if partition is None or partition.leaves:
+        partition = self._partitions.get(event.stored.key % PARTITIONS)
+        if partition is None or partition.is_revoked:
             return False
         event.is_running = True
         partition.running += 1
@@ -455,62 +455,64 @@ class ConsumerCore:
         self._running += 1
         return True
 
-    def handled(self, found: StoredEvent) -> None:
+    def handled(self, stored: StoredEvent) -> None:
         """Acknowledge an event that was handled or stored as a dead letter."""
-        partition, event = self._ended(found)
-        del partition.pending[found.position]
-        self._bytes -= len(found.record)
-        name = self._queue_of(found)
+        partition, event = self._mark_finished(stored)
+        del partition.pending[stored.position]
+        self._bytes -= len(stored.record)
+        name = self._queue_of(stored)
         queue = self._queues[name]
         assert queue.popleft() is event
         if queue:
-            self._enter(queue[0])
+            self._enqueue(queue[0])
         else:
             del self._queues[name]
-        key = found.key
-        if key in partition.later and key not in partition.again and self._needs_more(key):
+        key = stored.key
+        if key in partition.lagging and key not in partition.rereading and self._needs_more(key):
             partition.is_read = False
-            self._lacks_read = True
+            self._read_omits_partition = True
 
-    def failed(self, found: StoredEvent, why: str, now: float, *, for_good: bool = False) -> None:
+    def failed(
+        self, stored: StoredEvent, reason: str, now: float, *, permanent: bool = False
+    ) -> None:
         """Record that the handler failed, and schedule a redelivery or a dead letter.
 
         Args:
             permanent: Whether retrying is pointless, so that the event is dead-lettered
                 immediately.
         """
-        partition, event = self._ended(found)
-        event.why = why
+        partition, event = self._mark_finished(stored)
+        event.reason = reason
         event.crashes = 0
         event.is_doubtful = event.needs_announcing = False
-        if for_good:
+        if permanent:
             self._dead.append(event)
             return
         if event.attempts < self._attempts:
             event.due = now + REDELIVERY_BACKOFF.delay(event.attempts - 1)
-            self._remove_later(partition, self._queues[self._queue_of(found)])
-        self._enter(event)
+            self._evict_successors(partition, self._queues[self._queue_of(stored)])
+        self._enqueue(event)
 
-    def not_started(self, found: StoredEvent, now: float) -> None:
+    def not_started(self, stored: StoredEvent, now: float) -> None:
         """Redeliver an event without using up an attempt: it never ran, or was interrupted."""
-        _, event = self._ended(found)
+        _, event = self._mark_finished(stored)
         event.attempts -= 1
         event.due = now + NOT_STARTED_DELAY
-        self._enter(event)
+        self._enqueue(event)
 
-    def _remove_later(self, partition: _PartitionCursor, queue: deque[_PendingEvent]) -> None:
+    def _evict_successors(self, partition: _PartitionCursor, queue: deque[_PendingEvent]) -> None:
         """Evict all but the first event of a key from memory, until that one has been handled."""
-        first = queue[0].found
+        first = queue[0].stored
         while len(queue) > 1:
-            found = queue.pop().found
-            del partition.pending[found.position]
-            self._bytes -= len(found.record)
-            partition.later[found.key] = first.position
-            partition.again.discard(found.key)
+            stored = queue.pop().stored
+            del partition.pending[stored.position]
+            self._bytes -= len(stored.record)
+            partition.lagging[stored.key] = first.position
+            partition.rereading.discard(stored.key)
 
-    def _ended(self, found: StoredEvent) -> tuple[_PartitionCursor, _PendingEvent]:
-        partition = self._partitions[found.key % PARTITIONS]
-        event = partition.pending[found.position]
+    def _mark_finished(self, stored: StoredEvent) -> tuple[_PartitionCursor, _PendingEvent]:
+        partition = self._partitions[stored.key % PARTITIONS]
+        event = partition.pending[stored.position]
         event.is_running = event.is_announced = False
         if event is self._suspect:
             self._suspect = None
@@ -534,10 +536,10 @@ class ConsumerCore:
     @property
     def _can_announce(self) -> bool:
         if self._suspects:
-            return not (self._running or self._announced or self._next) and self._may_isolate()
-        return bool(self._doubtful) and self._places > 0
+            return not (self._running or self._announced or self._startable) and self._may_isolate()
+        return bool(self._doubtful) and self._free_slots > 0
 
-    def report(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
+    def prepare_commit(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
         """Return the progress since the last call. Call `committed` once it is in the Raft log.
 
         Args:
@@ -548,32 +550,32 @@ class ConsumerCore:
             self._announce(self._suspect)
         while self._doubtful and self._can_announce:
             self._announce(self._doubtful.popleft())
-        self._reports += 1
-        includes_idle = self._reports % IDLE_COMMIT_PERIOD == 0
+        self._commits += 1
+        includes_idle = self._commits % IDLE_COMMIT_PERIOD == 0
         progress = []
         for each in list(self._partitions.values()):
-            gives = each.leaves and not each.running
-            if each.has_progress or gives or includes_idle:
-                progress.append(self._progress(each, queued, gives=gives))
+            releases = each.is_revoked and not each.running
+            if each.has_progress or releases or includes_idle:
+                progress.append(self._progress(each, queued, releases=releases))
                 # Queued events can start at any moment, so the next commit includes them again.
                 each.has_progress = any(position in each.pending for position in queued)
-            if gives:
+            if releases:
                 self._drop(each)
-                self._given |= {each.number}
+                self._releasing |= {each.number}
         return tuple(progress)
 
     def _announce(self, event: _PendingEvent) -> None:
         event.is_announced = True
         self._announced.append(event)
-        partition = self._partitions[event.found.key % PARTITIONS]
+        partition = self._partitions[event.stored.key % PARTITIONS]
         partition.has_progress = True
 
     def _progress(
-        self, partition: _PartitionCursor, queued: Collection[int], *, gives: bool
+        self, partition: _PartitionCursor, queued: Collection[int], *, releases: bool
     ) -> PartitionProgress:
         events = []
         for position, event in partition.pending.items():
-            is_in_flight = event.is_running or (event.is_announced and not gives)
+            is_in_flight = event.is_running or (event.is_announced and not releases)
             attempts = event.attempts
             if self.is_leaving:
                 attempts, is_in_flight = max(0, attempts - event.is_running), False
@@ -583,7 +585,7 @@ class ConsumerCore:
                 attempts += 1  # If it kills the process, there won't be another commit.
             events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
         is_doubtful = (
-            min((partition.position, *partition.later.values())) < partition.doubtful
+            min((partition.position, *partition.lagging.values())) < partition.doubtful
             or (partition.doubtful > 0 and bool(partition.inherited))
             or any(event.is_doubtful for event in partition.pending.values())
         )
@@ -592,31 +594,31 @@ class ConsumerCore:
             partition.position,
             (*partition.inherited.values(), *events),
             partition.crashes if is_doubtful else 0,
-            gives,
-            tuple(partition.later.items()),
+            releases,
+            tuple(partition.lagging.items()),
         )
 
-    def reported(self) -> None:
+    def committed(self) -> None:
         """Record that the last commit is in the Raft log."""
-        self._given = frozenset()
-        self._next += self._announced
+        self._releasing = frozenset()
+        self._startable += self._announced
         self._announced = []
 
     def _drop(self, partition: _PartitionCursor) -> None:
         """Discard all state of a partition that is being released."""
         del self._partitions[partition.number], self._revoked[partition.number]
         for event in partition.pending.values():
-            self._bytes -= len(event.found.record)
-            self._queues.pop(self._queue_of(event.found), None)
+            self._bytes -= len(event.stored.record)
+            self._queues.pop(self._queue_of(event.stored), None)
 
         def stays(event: _PendingEvent | None) -> bool:
-            return event is not None and event.found.position not in partition.pending
+            return event is not None and event.stored.position not in partition.pending
 
         self._ready = deque(filter(stays, self._ready))
         self._doubtful = deque(filter(stays, self._doubtful))
         self._dead = list(filter(stays, self._dead))
         self._announced = list(filter(stays, self._announced))
-        self._next = list(filter(stays, self._next))
+        self._startable = list(filter(stays, self._startable))
         self._suspects = [each for each in self._suspects if stays(each[2])]
         self._delayed = [each for each in self._delayed if stays(each[2])]
         heapify(self._suspects)

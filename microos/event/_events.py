@@ -123,9 +123,9 @@ class Events(Handle):
         # A member registers the event machine even with Redis, since snapshots may hold its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
         self._store = _open_store(kernel, self._log)
-        self._groups_of_node = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
+        self._consumer_groups = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
         if isinstance(self._store, EventLog):
-            self._store.on_expired = self._groups_of_node.expired
+            self._store.on_expired = self._consumer_groups.expired
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_event_publish_duration_seconds",
@@ -193,7 +193,7 @@ class Events(Handle):
                     record = records[len(ids)]
                     ids.append(id_of(record, position))
                     if i not in repeated and not original_id(record):
-                        self._messages.send_copy(record.topic, _message_payload(record), packed)
+                        self._messages.forward_event(record.topic, _message_payload(record), packed)
         return ids
 
     def _record(
@@ -293,17 +293,17 @@ class Events(Handle):
         }
         count = 0
         async for page in _PageIterator(self, letters):
-            again = [_redelivery_record(found, topic) for found in page]
-            records = [record for record in again if record.id not in done]
+            redeliveries = [_redelivery_record(found, topic) for found in page]
+            records = [record for record in redeliveries if record.id not in done]
             count += len(await self._append(topic, records, timeout))
         return count
 
     # Reading.
 
-    async def _read(self, after: int, selection: EventFilter) -> EventPage:
+    async def _read(self, after: int, event_filter: EventFilter) -> EventPage:
         """Return the next page of events after a position, without waiting for new ones."""
-        page = await self._store.read(after, selection, until=self._clock.now())
-        self._report_missing(page, selection)
+        page = await self._store.read(after, event_filter, until=self._clock.now())
+        self._report_missing(page, event_filter)
         return page
 
     def _readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
@@ -374,19 +374,19 @@ class Events(Handle):
         require_seconds("until", until)
         for name, number in (("limit", limit), ("offset", offset), ("after", after or 0)):
             require_count(name, number)
-        selection = EventFilter(
+        event_filter = EventFilter(
             (topic,), key=key, origin=origin, since=since, until=until or float("inf")
         )
-        with self._within("search", timeout):
+        with self._read_timeout("search", timeout):
             if after is None:
                 page = await self._store.search(
-                    selection, limit=limit, offset=offset, reverse=reverse
+                    event_filter, limit=limit, offset=offset, reverse=reverse
                 )
-                self._report_missing(page, selection)
+                self._report_missing(page, event_filter)
             elif offset or reverse:
                 raise ValueError("search: `after` can't be combined with `offset` or `reverse`")
             else:
-                page = await self._read(after, selection)
+                page = await self._read(after, event_filter)
         return [decode_event(found, UNTYPED) for found in self._readable(page.events[:limit])]
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
@@ -408,7 +408,7 @@ class Events(Handle):
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
         pages = _PageIterator(self, EventFilter(key=key))
-        with self._within("chain", timeout):
+        with self._read_timeout("chain", timeout):
             return [
                 decode_event(found, UNTYPED)
                 async for page in pages
@@ -416,7 +416,7 @@ class Events(Handle):
             ]
 
     @contextmanager
-    def _within(self, operation: str, timeout: float) -> Iterator[None]:
+    def _read_timeout(self, operation: str, timeout: float) -> Iterator[None]:
         """Apply a timeout to a read, which has no side effects and so is always safe to retry."""
         require_seconds("timeout", timeout)
         with self._clock.timeout_at(self._clock.now() + timeout):
@@ -428,7 +428,7 @@ class Events(Handle):
         )
 
     async def _read_after(
-        self, after: int, selection: EventFilter
+        self, after: int, event_filter: EventFilter
     ) -> tuple[Sequence[StoredEvent], int]:
         """Wait for a subscription's next events, and return them with the new position.
 
@@ -436,30 +436,30 @@ class Events(Handle):
             UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
         """
         while True:
-            require_read(self._access, selection.patterns)
+            require_read(self._access, event_filter.patterns)
             until, page = self._clock.now() + READ_WAIT, None
             try:
                 with self._kernel.access_control.until_rules_change():
-                    page = await self._store.read(after, selection, until=until)
+                    page = await self._store.read(after, event_filter, until=until)
             except (UnavailableError, UncertainError):
                 # A subscription outlasts an outage of Redis or of the members.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
             if page is None:  # The policy changed, so authorize again.
                 continue
-            self._report_missing(page, selection)
+            self._report_missing(page, event_filter)
             after, events = page.position, self._readable(page.events)
             if events:
                 return events, after
 
-    def _report_missing(self, page: EventPage, selection: EventFilter) -> None:
+    def _report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.missing:
-            why = "some older events were skipped, because no node can supply them right now"
-            self._report_failure(selection.patterns[0], why)
+            reason = "some older events were skipped, because no node can supply them right now"
+            self._report_failure(event_filter.patterns[0], reason)
 
-    def _report_failure(self, topic: str, why: str) -> None:
+    def _report_failure(self, topic: str, reason: str) -> None:
         """Log an event that a subscription has to skip."""
-        self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, why))
+        self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, reason))
 
     # Consumer groups and retention.
 
@@ -472,28 +472,28 @@ class Events(Handle):
         Raises:
             UnavailableError: If the timeout expires or the event store is unreachable.
         """
-        found = sorted(self._groups_of_node.machine.groups.items())
-        with self._within("groups", timeout):
-            return [await self._info(name, group) for name, group in found]
+        found = sorted(self._consumer_groups.machine.groups.items())
+        with self._read_timeout("groups", timeout):
+            return [await self._group_info(name, group) for name, group in found]
 
-    async def _info(self, name: str, group: ConsumerGroup) -> GroupInfo:
+    async def _group_info(self, name: str, group: ConsumerGroup) -> GroupInfo:
         progress = [partition.progress for partition in group.partitions]
         # An attempt that is still running doesn't count as a failure.
-        opened = {
+        pending = {
             event.position: event.attempts - event.is_running
             for each in progress
             for event in each.pending
         }
-        after = min(until for each in progress for _, until in ((0, each.position), *each.later))
-        behind = sum(position <= after for position in opened)
+        after = min(until for each in progress for _, until in ((0, each.position), *each.lagging))
+        lag = sum(position <= after for position in pending)
         is_handled = group.progress()
-        async for page in _PageIterator(self, group.selection(), after):
-            behind += sum(not is_handled(found.position, found.key) for found in page)
-            if behind >= LAG_MAX:
+        async for page in _PageIterator(self, group.event_filter(), after):
+            lag += sum(not is_handled(found.position, found.key) for found in page)
+            if lag >= LAG_MAX:
                 break
         nodes = tuple(member.node for _, member in group.consumers)
-        failing = sum(attempts > 0 for attempts in opened.values())
-        return GroupInfo(name, group.patterns, nodes, min(behind, LAG_MAX), failing)
+        failing = sum(attempts > 0 for attempts in pending.values())
+        return GroupInfo(name, group.patterns, nodes, min(lag, LAG_MAX), failing)
 
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
@@ -557,8 +557,8 @@ class Events(Handle):
             require_count(f"the quota of {topic!r}", quota)
             if quota >= 1 << 62:
                 raise ValueError(f"retention: the quota of {topic!r} is too large: {quota}")
-        keep = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
-        return await self._store.set_retention(keep, timeout=timeout)
+        command = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
+        return await self._store.set_retention(command, timeout=timeout)
 
 
 class Topic(Handle, Generic[T]):
@@ -731,12 +731,12 @@ class Topic(Handle, Generic[T]):
             require_count("after", after)
         for name, text in (metadata or {}).items():
             require_str(f"metadata {name!r}", text)
-        selection = EventFilter(
+        event_filter = EventFilter(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )
         if after is None and since is not None:
             after = 0
-        return EventReader(self._events, selection, self._codec, after)
+        return EventReader(self._events, event_filter, self._codec, after)
 
 
 class EventReader(ClosableIterator[Event[T]]):
@@ -755,10 +755,10 @@ class EventReader(ClosableIterator[Event[T]]):
     """
 
     def __init__(
-        self, events: Events, selection: EventFilter, codec: Codec[T], after: int | None
+        self, events: Events, event_filter: EventFilter, codec: Codec[T], after: int | None
     ) -> None:
         self._events = events
-        self._selection = selection
+        self._filter = event_filter
         self._codec = codec
         self._starts_at_end = after is None
         self._position = after or 0
@@ -777,12 +777,12 @@ class EventReader(ClosableIterator[Event[T]]):
                 return decode_event(found, self._codec)
             except RejectedError as error:
                 in_node_now(
-                    partial(self._events._report_failure, self._selection.patterns[0], str(error))
+                    partial(self._events._report_failure, self._filter.patterns[0], str(error))
                 )
 
     async def _receive(self) -> StoredEvent:
         while not self._pending:
-            read = self._events._read_after(self._position, self._selection)
+            read = self._events._read_after(self._position, self._filter)
             found, self._position = await self._unless_closed(read)
             self._pending.extend(found)
         return self._pending.popleft()
@@ -791,9 +791,9 @@ class EventReader(ClosableIterator[Event[T]]):
 class _PageIterator:
     """Pages through the matching events, up to where the log ended when iteration began."""
 
-    def __init__(self, events: Events, selection: EventFilter, after: int = 0) -> None:
+    def __init__(self, events: Events, event_filter: EventFilter, after: int = 0) -> None:
         self._events = events
-        self._selection = selection
+        self._filter = event_filter
         self._after = after
         self._end: int | None = None
 
@@ -805,7 +805,7 @@ class _PageIterator:
             self._end = await self._events._store.end()
         if self._after >= self._end:
             raise StopAsyncIteration
-        page = await self._events._read(self._after, self._selection)
+        page = await self._events._read(self._after, self._filter)
         self._after = page.position
         return page.events
 

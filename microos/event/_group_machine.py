@@ -64,9 +64,9 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
     ] = ()
     crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
     """How many consecutive owners, up to two, lost their session with events in doubt."""
-    gives: bool = False
+    releases: bool = False
     """Whether the owner releases the partition with this commit."""
-    later: Annotated[
+    lagging: Annotated[
         tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_PENDING)
     ] = ()
     """The hashes of keys that lag behind `position`, each with its own offset."""
@@ -76,7 +76,7 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Add a consumer to a group. If the group is new, it starts after `position`."""
 
     group: _Name
-    member: int
+    consumer: int
     """The consumer's number, which is unique within its session."""
     position: _Position
     node: _Text = ""
@@ -90,18 +90,18 @@ class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Remove a consumer from its group, after it has committed its final offsets."""
 
     group: _Name
-    member: int
+    consumer: int
 
 
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Commit a consumer's progress."""
 
     group: _Name
-    member: int
+    consumer: int
     number: _Position
     """A sequence number, so that a delayed commit can't overwrite a newer one."""
     progress: Annotated[tuple[PartitionProgress, ...], msgspec.Meta(max_length=PARTITIONS)]
-    keeps: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
+    still_owned: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
     """Set only if the consumer's node is stopping: the partitions it may still be working on."""
 
 
@@ -138,7 +138,7 @@ class GroupPartition(msgspec.Struct, array_like=True):
 
 class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
-    report: int = 0
+    last_commit: int = 0
     """The sequence number of its last commit."""
     is_stopping: bool = False
 
@@ -154,7 +154,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     platform_after: int = 0
     """The group skips the events on platform topics up to this position."""
 
-    def selection(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
+    def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events in the partitions of a bit mask."""
         return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
 
@@ -162,17 +162,17 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         """Count the events in a chunk that this group hasn't handled. Cost: O(events)."""
         _, last = chunk.bounds
         progress = [partition.progress for partition in self.partitions]
-        behind = sum(
+        lagging = sum(
             1 << each.partition
             for each in progress
-            if each.pending or each.later or each.position < last
+            if each.pending or each.lagging or each.position < last
         )
-        if not behind:
+        if not lagging:
             return 0
         is_handled = self.progress()
         return sum(
-            not is_handled(found.position, found.key)
-            for found in chunk.select(self.selection(behind), chunk.indexes(0))
+            not is_handled(state.position, state.key)
+            for state in chunk.select(self.event_filter(lagging), chunk.indexes(0))
         )
 
     def progress(self) -> Callable[[int, int], bool]:
@@ -181,22 +181,22 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         Cost: O(unacknowledged events).
         """
         progress = [partition.progress for partition in self.partitions]
-        opened = {event.position for each in progress for event in each.pending}
-        later = {key: position for each in progress for key, position in each.later}
+        pending = {event.position for each in progress for event in each.pending}
+        lagging = {key: position for each in progress for key, position in each.lagging}
 
         def is_handled(position: int, key: int) -> bool:
-            until = later.get(key, progress[key % PARTITIONS].position)
-            return position <= until and position not in opened
+            until = lagging.get(key, progress[key % PARTITIONS].position)
+            return position <= until and position not in pending
 
         return is_handled
 
     def staying(self) -> list[ConsumerId]:
         """Return the consumers that aren't stopping, and so can be assigned partitions."""
-        return [member for member, found in self.consumers if not found.is_stopping]
+        return [consumer for consumer, state in self.consumers if not state.is_stopping]
 
-    def member(self, wanted: ConsumerId) -> _ConsumerState | None:
+    def consumer(self, consumer_id: ConsumerId) -> _ConsumerState | None:
         """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
-        return next((found for member, found in self.consumers if member == wanted), None)
+        return next((state for consumer, state in self.consumers if consumer == consumer_id), None)
 
 
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -218,16 +218,16 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Apply one command from an open session. Cost: O(consumers in the group)."""
         match command:
             case JoinGroup():
-                self._join((session, command.member), command, events)
+                self._join((session, command.consumer), command, events)
             case LeaveGroup(name, member):
-                self._remove(name, ((session, member),), events)
+                self._remove(name, ((session, consumer),), events)
             case CommitOffsets():
-                self._report((session, command.member), command, events)
+                self._commit_offsets((session, command.consumer), command, events)
             case DeleteGroup(name):
-                self._forget(name)
+                self._delete(name)
         return GroupCommandApplied()
 
-    def _join(self, member: ConsumerId, body: JoinGroup, events: list[object]) -> None:
+    def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
         group = self.groups.get(body.group)
         if group is None:
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
@@ -253,35 +253,37 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 f"group {body.group!r} already has the maximum of {limits.EVENT_CONSUMERS_MAX} consumers",
                 reason="count",
             )
-        if group.member(member) is None:
-            group.consumers.append((member, _ConsumerState(body.node)))
+        if group.consumer(consumer) is None:
+            group.consumers.append((consumer, _ConsumerState(body.node)))
         group.patterns = body.patterns
         self._rebalance(body.group, events)
 
-    def _report(self, member: ConsumerId, body: CommitOffsets, events: list[object]) -> None:
+    def _commit_offsets(
+        self, consumer: ConsumerId, body: CommitOffsets, events: list[object]
+    ) -> None:
         group = self.groups.get(body.group)
-        found = None if group is None else group.member(member)
-        if group is None or found is None or body.number <= found.report:
+        state = None if group is None else group.consumer(consumer)
+        if group is None or state is None or body.number <= state.last_commit:
             return  # A stale commit, or the consumer's partitions have been reassigned.
-        found.report = body.number
-        has_given = False
+        state.last_commit = body.number
+        has_released = False
         for progress in body.progress:
             partition = group.partitions[progress.partition]
-            if partition.owner != member:
+            if partition.owner != consumer:
                 continue
-            partition.progress = msgspec.structs.replace(progress, gives=False)
-            if progress.gives:
+            partition.progress = msgspec.structs.replace(progress, releases=False)
+            if progress.releases:
                 partition.owner = None
-                has_given = True
-        if body.keeps is not None:
-            found.is_stopping = has_given = True
-            for number, partition in self.owned(body.group, member).items():
-                if number not in body.keeps:
+                has_released = True
+        if body.still_owned is not None:
+            state.is_stopping = has_released = True
+            for number, partition in self.owned(body.group, consumer).items():
+                if number not in body.still_owned:
                     partition.owner = None
-        if has_given:
+        if has_released:
             self._rebalance(body.group, events)
 
-    def _forget(self, name: str) -> None:
+    def _delete(self, name: str) -> None:
         group = self.groups.get(name)
         if group is not None and group.consumers:
             raise ConflictError(
@@ -293,28 +295,28 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         """Reassign the partitions of ended sessions. Cost: O(groups + consumers)."""
         events: list[object] = []
-        gone = set(sessions)
+        removed = set(sessions)
         for name, group in self.groups.items():
-            members = tuple(member for member, _ in group.consumers if member[0] in gone)
-            if members:
-                self._remove(name, members, events, crashed=True)
+            consumers = tuple(consumer for consumer, _ in group.consumers if consumer[0] in removed)
+            if consumers:
+                self._remove(name, consumers, events, crashed=True)
         return tuple(events)
 
     def _remove(
         self,
         name: str,
-        gone: tuple[ConsumerId, ...],
+        removed: tuple[ConsumerId, ...],
         events: list[object],
         *,
         crashed: bool = False,
     ) -> None:
         group = self.groups.get(name)
-        if group is None or not any(member in gone for member, _ in group.consumers):
+        if group is None or not any(consumer in removed for consumer, _ in group.consumers):
             return
         staying = group.staying()
-        group.consumers = [each for each in group.consumers if each[0] not in gone]
+        group.consumers = [each for each in group.consumers if each[0] not in removed]
         for partition in group.partitions:
-            if partition.owner in gone:
+            if partition.owner in removed:
                 if crashed and partition.owner in staying:
                     crashes = min(2, partition.progress.crashes + 1)
                     partition.progress = msgspec.structs.replace(
@@ -326,38 +328,38 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def _rebalance(self, name: str, events: list[object]) -> None:
         """Spread the partitions evenly over the consumers, moving as few as possible."""
         group = self.groups[name]
-        members = group.staying()
+        consumers = group.staying()
         events.append(GroupChanged(name))
-        counts: dict[ConsumerId | None, int] = dict.fromkeys(members, 0)
-        least, more = divmod(PARTITIONS, len(members)) if members else (0, 0)
+        counts: dict[ConsumerId | None, int] = dict.fromkeys(consumers, 0)
+        least, more = divmod(PARTITIONS, len(consumers)) if consumers else (0, 0)
         moving: list[GroupPartition] = []
         for partition in group.partitions:
-            member = partition.next if partition.next in counts else partition.owner
-            if member in counts and counts[member] < least + (more > 0):
-                counts[member] += 1
-                more -= counts[member] > least
-                self._assign(partition, member)
+            consumer = partition.next if partition.next in counts else partition.owner
+            if consumer in counts and counts[consumer] < least + (more > 0):
+                counts[consumer] += 1
+                more -= counts[consumer] > least
+                self._assign(partition, consumer)
             else:
                 moving.append(partition)
         for partition in moving:
-            member = min(members, key=counts.__getitem__, default=None)
-            counts[member] = counts.get(member, 0) + 1
-            self._assign(partition, member)
+            consumer = min(consumers, key=counts.__getitem__, default=None)
+            counts[consumer] = counts.get(consumer, 0) + 1
+            self._assign(partition, consumer)
 
     @staticmethod
-    def _assign(partition: GroupPartition, member: ConsumerId | None) -> None:
+    def _assign(partition: GroupPartition, consumer: ConsumerId | None) -> None:
         if partition.owner is None:
-            partition.owner = member
-        partition.next = member if member != partition.owner else None
+            partition.owner = consumer
+        partition.next = consumer if consumer != partition.owner else None
 
     # Local reads of the state that this node has applied.
 
-    def owned(self, name: str, member: ConsumerId) -> dict[int, GroupPartition]:
+    def owned(self, name: str, consumer: ConsumerId) -> dict[int, GroupPartition]:
         """Return a consumer's partitions by number, including those that it must release."""
         group = self.groups.get(name)
         if group is None:
             return {}
-        return {n: found for n, found in enumerate(group.partitions) if found.owner == member}
+        return {n: state for n, state in enumerate(group.partitions) if state.owner == consumer}
 
     # Snapshots and invariants.
 
@@ -371,14 +373,14 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Assert all invariants. Cost: O(groups + consumers)."""
         assert len(self.groups) <= limits.EVENT_GROUPS_MAX
         for group in self.groups.values():
-            members = [member for member, _ in group.consumers]
-            assert len(set(members)) == len(members)
+            consumers = [consumer for consumer, _ in group.consumers]
+            assert len(set(consumers)) == len(consumers)
             assert len(group.partitions) == PARTITIONS
             counts = dict.fromkeys(group.staying(), 0)
             for number, partition in enumerate(group.partitions):
                 assert partition.progress.partition == number
                 assert partition.owner is not None or not counts
-                assert partition.owner in (None, *members)
+                assert partition.owner in (None, *consumers)
                 assert partition.next != partition.owner or partition.next is None
                 if counts and partition.owner is not None:
                     counts[partition.next or partition.owner] += 1

@@ -47,7 +47,7 @@ class IdBlock(msgspec.Struct, frozen=True, array_like=True):
 class IdWindowSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The serializable state of an `IdWindow`."""
 
-    forgotten: int = 0
+    expired_until: int = 0
     blocks: tuple[IdBlock, ...] = ()
     buckets: tuple[tuple[int, bytearray], ...] = ()
     """Pairs of bucket number and entries, sorted by number."""
@@ -57,7 +57,7 @@ class IdWindow:
     """An index of recent events by topic and id."""
 
     def __init__(self, ids: IdWindowSnapshot) -> None:
-        self._forgotten = ids.forgotten
+        self._expired_until = ids.expired_until
         """The ids of all events up to this position have expired."""
         self._blocks = deque(ids.blocks)
         self._buckets = dict(ids.buckets)
@@ -75,7 +75,7 @@ class IdWindow:
         if bucket is None:
             return None
         old = 0
-        while old < len(bucket) and _entry.unpack_from(bucket, old)[1] <= self._forgotten:
+        while old < len(bucket) and _entry.unpack_from(bucket, old)[1] <= self._expired_until:
             old += _entry.size
         del bucket[:old]
         found = bucket.find(hashed)
@@ -100,7 +100,7 @@ class IdWindow:
         """Expire the blocks that are older than `WINDOW`."""
         while self._blocks and self._blocks[0].newest < now - WINDOW:
             block = self._blocks.popleft()
-            self._forgotten = block.last
+            self._expired_until = block.last
             self._count -= block.count
         if not self._count:
             self._buckets.clear()
@@ -108,7 +108,7 @@ class IdWindow:
     def snapshot(self) -> IdWindowSnapshot:
         """Return the state. It shares the mutable buckets, so encode it immediately."""
         return IdWindowSnapshot(
-            self._forgotten, tuple(self._blocks), tuple(sorted(self._buckets.items()))
+            self._expired_until, tuple(self._blocks), tuple(sorted(self._buckets.items()))
         )
 
     def check(self) -> None:
@@ -116,7 +116,7 @@ class IdWindow:
         for bucket in self._buckets.values():
             positions = [position for _, position in _entry.iter_unpack(bucket)]
             assert positions == sorted(positions)
-            recent += sum(position > self._forgotten for position in positions)
+            recent += sum(position > self._expired_until for position in positions)
         assert recent == self._count
 
 

@@ -77,10 +77,10 @@ class EventLog:
         self._has_old_files = False
         """Whether files of removed chunks may still exist."""
         kernel.machines.register(self.machine, self._on_event, members_only=True)
-        kernel.calls.serve(READ, self._answer, while_draining=True)
+        kernel.calls.serve(READ, self._serve_read, while_draining=True)
         if self.machine.keeps_files:
             kernel.machines.on_snapshot(self._store.save)
-            kernel.tasks.on_start(self._keep_space)
+            kernel.tasks.on_start(self._manage_disk_space)
 
     def _on_event(self, event: object) -> None:
         if isinstance(event, MachineRestored):
@@ -128,13 +128,13 @@ class EventLog:
         """See `EventStore`."""
         return self.machine.last if self._kernel.log.is_local else await self._remote.end()
 
-    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
+    async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         if after < self.machine.last or self._clock.now() >= until:
             await trio.lowlevel.checkpoint()  # Otherwise the wait below is the checkpoint.
         while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.machine.last:
-                page = await self._next(after, selection)
+                page = await self._next_page(after, event_filter)
                 if page.events or page.missing or self._clock.now() >= until:
                     return page
                 after = page.position
@@ -143,9 +143,9 @@ class EventLog:
                     await self._changed.wait()
             else:
                 return EventPage((), after)
-        return await self._remote.read(after, selection, until=until)
+        return await self._remote.read(after, event_filter, until=until)
 
-    async def _next(self, after: int, selection: EventFilter) -> EventPage:
+    async def _next_page(self, after: int, event_filter: EventFilter) -> EventPage:
         """Return the next page of matching events, which may be empty."""
         end, found = self.machine.last, list[StoredEvent]()
 
@@ -153,15 +153,17 @@ class EventLog:
             found.extend(part)
             return bool(found)
 
-        missing = await self._visit(selection, after, take)
+        missing = await self._scan(event_filter, after, take)
         return EventPage(tuple(found), found[-1].position if found else max(after, end), missing)
 
     async def search(
-        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+        self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
     ) -> EventPage:
         """See `EventStore`."""
         if not self._kernel.log.is_local:
-            return await self._remote.search(selection, limit=limit, offset=offset, reverse=reverse)
+            return await self._remote.search(
+                event_filter, limit=limit, offset=offset, reverse=reverse
+            )
         found: list[StoredEvent] = []
         size, position = 0, self.machine.last
 
@@ -179,12 +181,12 @@ class EventLog:
             return False
 
         after = position + 1 if reverse else 0
-        missing = await self._visit(selection, after, take, reverse=reverse) if limit else 0
+        missing = await self._scan(event_filter, after, take, reverse=reverse) if limit else 0
         return EventPage(tuple(found), position, missing)
 
-    async def _visit(
+    async def _scan(
         self,
-        selection: EventFilter,
+        event_filter: EventFilter,
         after: int,
         take: Callable[[Iterator[StoredEvent]], bool],
         *,
@@ -199,10 +201,10 @@ class EventLog:
             The number of chunks that were skipped because no node could supply them.
         """
         missing = 0
-        for number, each in enumerate(self._chunks(selection, after, reverse=reverse)):
+        for number, each in enumerate(self._chunks(event_filter, after, reverse=reverse)):
             if number:
                 await trio.lowlevel.checkpoint()
-            if not any(map(selection.selects_topic, each.topics)):
+            if not any(map(event_filter.matches_topic, each.topics)):
                 continue
             chunk = await self.load(each)
             if chunk is None:
@@ -211,13 +213,13 @@ class EventLog:
             indexes = chunk.indexes(after, reverse=reverse)
             for begin in range(0, len(indexes), limits.EVENT_BATCH_SIZE):
                 part = indexes[begin : begin + limits.EVENT_BATCH_SIZE]
-                if take(chunk.select(selection, part)):
+                if take(chunk.select(event_filter, part)):
                     return missing
                 await trio.lowlevel.checkpoint()
         return missing
 
     def _chunks(
-        self, selection: EventFilter, after: int, *, reverse: bool = False
+        self, event_filter: EventFilter, after: int, *, reverse: bool = False
     ) -> list[ClosedChunk | EventChunk]:
         """Return the chunks that may contain matching events, in scan order."""
         # Even if the open chunk is closed during the scan, this object keeps its events.
@@ -225,20 +227,23 @@ class EventLog:
         for each in reversed(self.machine.closed):
             if not reverse and each.last <= after:
                 break  # Most readers are near the end, and there can be thousands of chunks.
-            if each.latest / 1e6 >= selection.since and each.earliest / 1e6 < selection.until:
+            if each.latest / 1e6 >= event_filter.since and each.earliest / 1e6 < event_filter.until:
                 chunks.append(each)
         return chunks if reverse else chunks[::-1]
 
-    async def _answer(self, call: IncomingCall) -> bytes:
+    async def _serve_read(self, call: IncomingCall) -> bytes:
         """Serve a read or a search for a node that has no log."""
         if not self._kernel.log.is_local:
             raise UnavailableError("this node has no event log; try another member")
         request = _decode_request(call.body)
         if request.after is not None:
             until = self._clock.now() + request.wait
-            return encode(await self.read(request.after, request.selection, until=until))
+            return encode(await self.read(request.after, request.event_filter, until=until))
         page = await self.search(
-            request.selection, limit=request.limit, offset=request.offset, reverse=request.reverse
+            request.event_filter,
+            limit=request.limit,
+            offset=request.offset,
+            reverse=request.reverse,
         )
         return encode(page)
 
@@ -259,7 +264,7 @@ class EventLog:
             del self._loaded[next(iter(self._loaded))]
         return chunk
 
-    async def _keep_space(self) -> None:
+    async def _manage_disk_space(self) -> None:
         """Reserve disk space for config and locks, which share the Raft log with events.
 
         Every node retains the same events, so the leader decides for all of them when to pause

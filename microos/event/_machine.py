@@ -274,7 +274,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                     reason="quota",
                 )
 
-    def _append(self, event: EventRecord, found: StoredEvent, stamp: CommandStamp) -> None:
+    def _append(self, event: EventRecord, stored: StoredEvent, stamp: CommandStamp) -> None:
         chunk = self.open
         if len(chunk) and (
             chunk.size >= CHUNK_BYTES
@@ -287,8 +287,8 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         if not len(chunk):
             self._began, self._times = stamp.time, (event.time, event.time)
         self._times = min(self._times[0], event.time), max(self._times[1], event.time)
-        self._topics[event.topic] = self._topics.get(event.topic, 0) + len(found.record)
-        chunk.add(event.topic, found)
+        self._topics[event.topic] = self._topics.get(event.topic, 0) + len(stored.record)
+        chunk.add(event.topic, stored)
 
     def _close(self, stamp: CommandStamp) -> None:
         """Close the open chunk. Cost: about 2 ms."""
@@ -302,7 +302,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self._size += closed.size
         if self.keeps_files:
             self._unsaved[closed.file] = data
-        self.remember(closed, chunk)
+        self.cache(closed, chunk)
         self.open, self._topics = EventChunk(), {}
 
     def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
@@ -318,7 +318,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
 
     # This node's cache of closed chunks, which is not part of the replicated state.
 
-    def remember(self, closed: ClosedChunk, chunk: EventChunk) -> None:
+    def cache(self, closed: ClosedChunk, chunk: EventChunk) -> None:
         """Cache a chunk in memory, evicting the oldest ones that exceed the limit."""
         if closed.file not in self.recent:
             self.recent[closed.file] = chunk
@@ -349,7 +349,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             if self.keeps_files:
                 self._unsaved[closed.file] = data
             else:
-                self.remember(closed, decode_chunk(data))
+                self.cache(closed, decode_chunk(data))
 
     def saved(self, file: str) -> None:
         """Record that a file is now durable."""

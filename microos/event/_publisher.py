@@ -84,9 +84,9 @@ class EventPublisher:
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
-        answer = await self._kernel.log.execute(EventMachine, command, timeout=timeout)
-        assert isinstance(answer, RetentionResult)
-        return answer.retention
+        result = await self._kernel.log.execute(EventMachine, command, timeout=timeout)
+        assert isinstance(result, RetentionResult)
+        return result.retention
 
     async def pause(self, is_paused: bool) -> None:
         """Pause or resume publishing throughout the cluster."""
@@ -117,12 +117,12 @@ class EventPublisher:
     async def _commit(self, requests: Sequence[_PendingPublish], deadline: float) -> None:
         records = tuple(record for request in requests for record in request.records)
         timeout = deadline - self._clock.now()
-        answer = await self._kernel.log.execute(
+        result = await self._kernel.log.execute(
             EventMachine, PublishEvents(records), timeout=timeout
         )
-        assert isinstance(answer, PublishResult)
+        assert isinstance(result, PublishResult)
         end = 0
         for request in requests:
             begin, end = end, end + len(request.records)
-            repeated = tuple(i - begin for i in answer.repeated if begin <= i < end)
-            request.result = PublishResult(answer.positions[begin:end], repeated)
+            repeated = tuple(i - begin for i in result.repeated if begin <= i < end)
+            request.result = PublishResult(result.positions[begin:end], repeated)

@@ -154,13 +154,13 @@ def has_json(record: EventRecord) -> bool:
     return is_json(media_type(record.content_type))
 
 
-def decode_event(found: StoredEvent, codec: Codec[T]) -> Event[T]:
+def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
     """Decode a stored event. If the codec is untyped, a malformed value is returned as bytes.
 
     Raises:
         RejectedError: If the value is not of the codec's type.
     """
-    record = decode_record(found.record)
+    record = decode_record(stored.record)
     try:
         if has_json(record):
             value = codec.decode(record.data, "json", is_foreign=True)
@@ -168,12 +168,12 @@ def decode_event(found: StoredEvent, codec: Codec[T]) -> Event[T]:
             value = codec.decode(packed_value(record, codec.hint))
     except ValueError as error:
         if codec.hint is Any:
-            return event_of(record, found.position, record.data)
+            return event_of(record, stored.position, record.data)
         raise RejectedError(
-            f"event {id_of(record, found.position)} of {record.topic!r} is not of type "
+            f"event {id_of(record, stored.position)} of {record.topic!r} is not of type "
             f"{type_name(codec.hint)}: {error}; use the same type as the publisher"
         ) from error
-    return event_of(record, found.position, value)
+    return event_of(record, stored.position, value)
 
 
 def event_of(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:

@@ -236,12 +236,12 @@ class RedisLog:
                 "event.backend: topic quotas aren't supported with Redis; limit the total size of the log instead"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
-            return await self._run(partial(self._keep, command))
+            return await self._run(partial(self._set_retention, command))
         raise UncertainError(
             f"event.backend: no response within {timeout:g} s; set the values again"
         )
 
-    def _keep(self, command: SetRetention) -> Retention:
+    def _set_retention(self, command: SetRetention) -> Retention:
         given = {"seconds": command.seconds, "size": command.size}
         changes = {name: value for name, value in given.items() if value is not None}
         if changes:
@@ -260,17 +260,17 @@ class RedisLog:
             self._newest = max(self._newest, _position(entry))
         return self._newest
 
-    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
+    async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`.
 
         Raises:
             UnavailableError: If Redis is unreachable.
         """
-        after = max(after, _start_position(selection))
+        after = max(after, _start_position(event_filter))
         while True:
             newest = self._newest
             chunk = await self._load(after + 1, POSITION_MAX)
-            found = tuple(chunk.select(selection, chunk.indexes(after)))
+            found = tuple(chunk.select(event_filter, chunk.indexes(after)))
             if len(chunk):
                 after = chunk.bounds[1]
             is_end = len(chunk) < READ_COUNT
@@ -282,16 +282,16 @@ class RedisLog:
                 await self._wait(after, until)
 
     async def search(
-        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+        self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
     ) -> EventPage:
         """See `EventStore`."""
         found: list[StoredEvent] = []
         size = 0
-        first, last = _start_position(selection) + 1, await self.end()
+        first, last = _start_position(event_filter) + 1, await self.end()
         while limit and first <= last:
             chunk = await self._load(first, last, reverse=reverse)
             indexes = chunk.indexes(last + 1 if reverse else first - 1, reverse=reverse)
-            for event in chunk.select(selection, indexes):
+            for event in chunk.select(event_filter, indexes):
                 if offset:
                     offset -= 1
                     continue
@@ -360,15 +360,15 @@ class RedisLog:
         except self._redis.ResponseError as error:
             raise _rejected(error) from error
         except (self._redis.RedisError, OSError) as error:
-            why = str(error).rstrip(".") or type(error).__name__
+            reason = str(error).rstrip(".") or type(error).__name__
             lost = UnavailableError(
-                f"event.backend: {why}; check the server and its address",
+                f"event.backend: {reason}; check the server and its address",
                 reason="connection_lost",
             )
             if not self._is_lost:
                 self._is_lost = True
-                note = MessageFailed("event.backend", "", str(lost))
-                self._kernel.runtime.observe("messages", note)
+                diagnostic = MessageFailed("event.backend", "", str(lost))
+                self._kernel.runtime.observe("messages", diagnostic)
             raise lost from error
         self._is_lost = False
         return result
@@ -380,9 +380,9 @@ def _rejected(error: Exception) -> RejectedError:
     )
 
 
-def _uncertain(why: str, reason: str) -> UncertainError:
+def _uncertain(reason: str, reason: str) -> UncertainError:
     return UncertainError(
-        f"event.backend: {why}; the events may have been stored; it is safe to republish those that have an `id`",
+        f"event.backend: {reason}; the events may have been stored; it is safe to republish those that have an `id`",
         reason=reason,
     )
 
@@ -398,7 +398,7 @@ def _entry_id(position: int) -> str:
     return f"{position >> NUMBER_BITS}-{position & (1 << NUMBER_BITS) - 1}"
 
 
-def _start_position(selection: EventFilter) -> int:
+def _start_position(event_filter: EventFilter) -> int:
     """Return a position that precedes every event that can match the filter."""
-    ms = int(max(0.0, selection.since - CLOCK_SKEW_MAX) * 1000)
+    ms = int(max(0.0, event_filter.since - CLOCK_SKEW_MAX) * 1000)
     return min(ms << NUMBER_BITS, POSITION_MAX - 1)

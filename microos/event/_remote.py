@@ -46,23 +46,23 @@ class RemoteLog:
         """See `EventStore`."""
         return (await self.search(EventFilter(), limit=0)).position
 
-    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
+    async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         while True:
             wait = min(READ_WAIT, max(0.0, until - self._clock.now()))
-            page = await self._ask(ReadEventsRequest(selection, after, wait))
+            page = await self._request(ReadEventsRequest(event_filter, after, wait))
             if page.events or page.missing or self._clock.now() >= until:
                 return page
             after = page.position
 
     async def search(
-        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+        self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
     ) -> EventPage:
         """See `EventStore`."""
-        request = ReadEventsRequest(selection, None, limit=limit, offset=offset, reverse=reverse)
-        return await self._ask(request)
+        request = ReadEventsRequest(event_filter, None, limit=limit, offset=offset, reverse=reverse)
+        return await self._request(request)
 
-    async def _ask(self, request: ReadEventsRequest) -> EventPage:
+    async def _request(self, request: ReadEventsRequest) -> EventPage:
         """Send a request to a member, failing over to others.
 
         Raises:

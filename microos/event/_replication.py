@@ -103,7 +103,7 @@ class EventsUnavailable(msgspec.Struct, frozen=True):
     )
 
 
-_decode_holdings: Decoder[ChunkInventory] = Decoder(ChunkInventory)
+_decode_inventory: Decoder[ChunkInventory] = Decoder(ChunkInventory)
 _decode_name: Decoder[str] = Decoder(str)
 
 
@@ -116,7 +116,7 @@ class ChunkReplication:
         self._random = kernel.runtime.random("events")
         self._machine = machine
         self._store = store
-        self._wanted = trio.Event()
+        self._wakeup = trio.Event()
         self._has_joined = False
         self._unavailable: set[str] = set()
         """The files that were reported as unavailable."""
@@ -130,7 +130,7 @@ class ChunkReplication:
         """The furthest `ChunkInventory.progress` of each recipient while it lagged this node."""
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
-        kernel.calls.serve_inline(HOLDINGS, self._send_holdings)
+        kernel.calls.serve_inline(HOLDINGS, self._send_inventory)
         kernel.telemetry.follow(NodeReady, self._joined)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._include_last_events)
@@ -139,7 +139,7 @@ class ChunkReplication:
 
     def wake(self) -> None:
         """Look for missing chunks without waiting for the backoff to end."""
-        self._wanted.set()
+        self._wakeup.set()
 
     def _joined(self, note: NodeReady) -> None:
         self._has_joined = True
@@ -173,14 +173,14 @@ class ChunkReplication:
         with suppress(StorageError):  # The files then count as missing, and are fetched again.
             await self._store.open()
         while True:
-            await self._wanted.wait()
+            await self._wakeup.wait()
             await self._catch_up()
 
     async def _catch_up(self) -> None:
         """Fetch chunks until none is missing."""
         retries, stalled_since = 0, inf
         while True:
-            self._wanted = trio.Event()
+            self._wakeup = trio.Event()
             # A received snapshot replaces the log from which unsaved chunks could be restored.
             with suppress(StorageError):
                 await self._store.flush()
@@ -189,15 +189,15 @@ class ChunkReplication:
                 self._unavailable.clear()
                 return
             peers = [member.node_id for member in self._peers()]
-            holdings = await self._ask(peers)
-            if await self._fetch_all(missing, holdings):
+            inventories = await self._request_inventories(peers)
+            if await self._fetch_all(missing, inventories):
                 retries, stalled_since = 0, inf
                 continue
             now = self._clock.now()
-            is_absent = len(holdings) == len(peers) and not any(
+            is_absent = len(inventories) == len(peers) and not any(
                 each.includes(closed.first, closed.last)
                 for closed in missing
-                for each in holdings.values()
+                for each in inventories.values()
             )
             # One round proves nothing, because a chunk can move between two responses.
             if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
@@ -211,7 +211,7 @@ class ChunkReplication:
                 retries += 1
             await self._clock.sleep_until(now + backoff.initial)
             with self._clock.timeout_at(now + delay):
-                await self._wanted.wait()
+                await self._wakeup.wait()
 
     def _give_up(self, missing: Sequence[ClosedChunk]) -> None:
         files = {closed.file for closed in missing}
@@ -220,27 +220,27 @@ class ChunkReplication:
             self._kernel.telemetry.note("event", EventsUnavailable(len(missing), size))
         self._unavailable = files
 
-    async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:
+    async def _request_inventories(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:
         """Return the inventories of the nodes that respond."""
         deadline = self._clock.now() + HOLDINGS_TIMEOUT
         body = encode(self._is_stopping)
-        holdings: dict[NodeId, ChunkInventory] = {}
+        inventories: dict[NodeId, ChunkInventory] = {}
 
         async def ask(node_id: NodeId) -> None:
             with suppress(MicroosError):
                 response = await self._kernel.calls.attempt(node_id, HOLDINGS, body, deadline)
-                holdings[node_id] = _decode_holdings(response.body)
+                inventories[node_id] = _decode_inventory(response.body)
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(ask, node)
-        return holdings
+        return inventories
 
     async def _fetch_all(
-        self, missing: Sequence[ClosedChunk], holdings: dict[NodeId, ChunkInventory]
+        self, missing: Sequence[ClosedChunk], inventories: dict[NodeId, ChunkInventory]
     ) -> bool:
         """Fetch chunks from the nodes that hold them, and return whether any were stored."""
-        queue, sources, has_stored = iter(missing), dict(holdings), False
+        queue, sources, has_stored = iter(missing), dict(inventories), False
 
         async def work() -> None:
             nonlocal has_stored
@@ -319,10 +319,10 @@ class ChunkReplication:
             last = min(closed.last, self._handover_end or 0)
             holders = expected = candidates = 0
             for node_id, advert in staying.items():
-                holdings = self._recipients.get(node_id)
-                if holdings is not None and holdings.includes(closed.first, last):
+                inventories = self._recipients.get(node_id)
+                if inventories is not None and inventories.includes(closed.first, last):
                     holders += 1
-                elif holdings is None or closed.first > holdings.declined:
+                elif inventories is None or closed.first > inventories.declined:
                     candidates += 1
                     is_able = advert.has_log and advert.writable
                     expected += is_able and node_id not in self._unresponsive
@@ -368,10 +368,10 @@ class ChunkReplication:
                 for member in self._kernel.members.staying()
                 if advert_of(member).has_log
             ]
-            holdings = await self._ask(nodes)
-            self._recipients |= holdings
-            self._unresponsive = set(nodes) - holdings.keys()
-            for node_id, each in holdings.items():
+            inventories = await self._request_inventories(nodes)
+            self._recipients |= inventories
+            self._unresponsive = set(nodes) - inventories.keys()
+            for node_id, each in inventories.items():
                 if each.last < (self._handover_end or 0):
                     furthest = self._catching_up.get(node_id, each.progress)
                     self._catching_up[node_id] = max(furthest, each.progress)
@@ -383,7 +383,7 @@ class ChunkReplication:
     def _is_stopping(self) -> bool:
         return self._kernel.members.health.phase == "draining"
 
-    def _send_holdings(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
+    def _send_inventory(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         if body == encode(True):
             self.wake()  # The sender is stopping, so this is the last chance to fetch from it.
         closed, assigned = self._machine.closed, self._store.assigned()

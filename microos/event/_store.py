@@ -41,7 +41,7 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
 class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
     """An `EventStore.read` or `EventStore.search` on behalf of a node without a log."""
 
-    selection: EventFilter
+    event_filter: EventFilter
     after: int | None = None
     """The position to read after, or None for a search."""
     wait: Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)] = 0.0
@@ -68,7 +68,7 @@ class EventStore(Protocol):
     async def end(self) -> int:
         """Return the position of the newest event."""
 
-    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
+    async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """Return the next matching events after a position.
 
         Args:
@@ -76,7 +76,7 @@ class EventStore(Protocol):
         """
 
     async def search(
-        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+        self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
     ) -> EventPage:
         """Return up to `limit` matching events in log order, or newest first with `reverse`.
 

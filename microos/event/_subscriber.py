@@ -103,7 +103,7 @@ class ConsumersStalled(msgspec.Struct, frozen=True):
 
     _logged_as = ("warning", "consumers_stalled")
 
-    why: str
+    reason: str
 
 
 class ConsumersResumed(msgspec.Struct, frozen=True):
@@ -162,37 +162,41 @@ class ConsumerGroups:
         kernel.machines.register(self.machine, self._on_event)
 
     def _on_event(self, event: object) -> None:
-        for member in self.consumers:
+        for consumer in self.consumers:
             if isinstance(event, MachineRestored) or (
-                isinstance(event, GroupChanged) and event.group == member.declared.group
+                isinstance(event, GroupChanged) and event.group == consumer.declared.group
             ):
-                member.notify()
+                consumer.notify()
 
     async def wait_joined(self) -> None:
         """Wait until every consumer on this node has joined its group or been rejected."""
-        for member in self.consumers:
-            await member.has_joined.wait()
+        for consumer in self.consumers:
+            await consumer.has_joined.wait()
 
     def waiting(self) -> list[str]:
         """Return the names of the handlers that haven't joined their group yet."""
-        return [member.declared.name for member in self.consumers if not member.has_joined.is_set()]
+        return [
+            consumer.declared.name
+            for consumer in self.consumers
+            if not consumer.has_joined.is_set()
+        ]
 
     async def _watch(self) -> None:
         """Keep this node's consumers out of their groups while it can't read new events."""
         clock, observe = self.kernel.runtime.clock, self.kernel.runtime.observe
         while True:
             await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
-            if not any(member.core for member in self.consumers):
+            if not any(consumer.core for consumer in self.consumers):
                 continue
-            if why := await self._probe():
-                observe("event", ConsumersStalled(why))
-                for member in self.consumers:
-                    member.stall()
+            if reason := await self._probe():
+                observe("event", ConsumersStalled(reason))
+                for consumer in self.consumers:
+                    consumer.stall()
                 while await self._probe():
                     pass
                 observe("event", ConsumersResumed())
-            for member in self.consumers:
-                member.resume()
+            for consumer in self.consumers:
+                consumer.resume()
 
     async def _probe(self) -> str:
         """Return an empty string once this node can read the newest events, or else why it can't.
@@ -200,7 +204,7 @@ class ConsumerGroups:
         A failed probe always takes `PROBE_TIMEOUT`.
         """
         clock = self.kernel.runtime.clock
-        why = ""
+        reason = ""
         with clock.timeout_at(clock.now() + PROBE_TIMEOUT):
             while True:
                 try:
@@ -208,11 +212,11 @@ class ConsumerGroups:
                     await self.store.end()
                     return ""
                 except MicroosError as error:
-                    why = str(error)
+                    reason = str(error)
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
         return (
             self.kernel.readiness.reason()
-            or why
+            or reason
             or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
         )
 
@@ -236,21 +240,21 @@ class ConsumerGroups:
         Raises:
             ValueError: If another handler in the same group has different topics.
         """
-        for member in self.consumers:
-            other = member.declared
+        for consumer in self.consumers:
+            other = consumer.declared
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
                 # Each event goes to only one of them, and the wrong one would skip it.
                 raise ValueError(
                     f"{declared.name} and {other.name} are both in group {declared.group!r} but have different topics; choose another group for one of them, or declare one "
                     "handler for all these topics"
                 )
-        member = GroupConsumer(self, declared, subscriber)
+        consumer = GroupConsumer(self, declared, subscriber)
         if not self.consumers:
             self.kernel.tasks.on_start(self._watch)
-        self.consumers.append(member)
-        self.kernel.access.on_change.append(member.notify)
-        self.kernel.tasks.on_start(member.run)
-        self.kernel.shutdown.leases.stopping.callbacks.append(member.stop)
+        self.consumers.append(consumer)
+        self.kernel.access.on_change.append(consumer.notify)
+        self.kernel.tasks.on_start(consumer.run)
+        self.kernel.shutdown.leases.stopping.callbacks.append(consumer.stop)
 
 
 class GroupConsumer:
@@ -266,7 +270,7 @@ class GroupConsumer:
         self._store = groups.store
         self._subscriber = subscriber
         self._number = len(groups.consumers) + 1
-        self._selection = EventFilter(declared.patterns)
+        self._filter = EventFilter(declared.patterns)
         self._changed = trio.Event()
         self._is_assigned = False
         """Whether the core's partitions are up to date with the replicated assignment."""
@@ -313,7 +317,7 @@ class GroupConsumer:
 
     async def run(self) -> None:
         """Keep this consumer in its group, rejoining as needed, until the node stops."""
-        refusal = ""
+        rejection = ""
         self._leases.expect_release(self)
         while not self._leases.stopping.is_reached:
             try:
@@ -321,11 +325,11 @@ class GroupConsumer:
                     ttl = self._kernel.settings.sync.ttl
                     session = await self._kernel.log.session(ttl, timeout=TIMEOUT)
                 if not scope.cancel_called:
-                    await self._take_part(session)
+                    await self._consume(session)
             except MicroosError as error:
-                if not isinstance(error, UnavailableError) and str(error) != refusal:
-                    refusal = str(error)  # Log it once, not every second.
-                    self._report_failure("", refusal)
+                if not isinstance(error, UnavailableError) and str(error) != rejection:
+                    rejection = str(error)  # Log it once, not every second.
+                    self._report_failure("", rejection)
                     self.has_joined.set()
                 with self._leases.stopping.cancels():
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
@@ -340,7 +344,7 @@ class GroupConsumer:
                 scope.cancel()
         self.notify()
 
-    async def _take_part(self, session: NodeSession) -> None:
+    async def _consume(self, session: NodeSession) -> None:
         """Join the group and consume until the session is lost or the node stops.
 
         Raises:
@@ -361,7 +365,7 @@ class GroupConsumer:
                 self.has_joined.set()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read, core, session, nursery)
-                    nursery.start_soon(self._report, core, session)
+                    nursery.start_soon(self._commit_offsets, core, session)
                     await self._work(core, session, nursery)
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
@@ -385,11 +389,11 @@ class GroupConsumer:
         join = JoinGroup(name, self._number, after, self._groups.name, patterns, platform_after)
         await self._submit(session, join)
         group = self._groups.machine.groups.get(name)
-        member = session.id, self._number
-        if group is None or group.member(member) is None:
+        consumer = session.id, self._number
+        if group is None or group.consumer(consumer) is None:
             return  # The session has ended, or this node has stalled and is leaving again.
-        self._selection = group.selection()
-        if is_new and group.consumers[0][0] == member:
+        self._filter = group.event_filter()
+        if is_new and group.consumers[0][0] == consumer:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
     async def _log_backlog(self, after: int, end: int) -> None:
@@ -397,11 +401,11 @@ class GroupConsumer:
         backlog = 0
         while after < end:
             try:
-                page = await self._store.read(after, self._selection, until=self._clock.now())
+                page = await self._store.read(after, self._filter, until=self._clock.now())
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
-            backlog += sum(found.position <= end for found in page.events)
+            backlog += sum(stored.position <= end for stored in page.events)
             if page.position <= after:
                 break
             after = page.position
@@ -414,11 +418,11 @@ class GroupConsumer:
             if not self._is_assigned:
                 self._is_assigned = True
                 await self._assign(core, session)
-            self._begin(core, session, nursery)
+            self._dispatch(core, session, nursery)
             with self._clock.timeout_at(core.deadline):
                 await self._changed.wait()
 
-    def _begin(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
+    def _dispatch(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
         """Start a task for every event that the core is ready to deliver."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
@@ -481,17 +485,17 @@ class GroupConsumer:
         give_up_at = inf
         while True:
             self._has_room = trio.Event()
-            wanted = core.next_read()
-            if wanted is None:
+            next_read = core.next_read()
+            if next_read is None:
                 await self._has_room.wait()
                 continue
-            after, partitions = wanted
-            selection = msgspec.structs.replace(self._selection, partitions=partitions)
+            after, partitions = next_read
+            event_filter = msgspec.structs.replace(self._filter, partitions=partitions)
             page, self._reads_from = None, self._kernel.log.followed
             with trio.CancelScope() as self._reading:
                 until = self._clock.now() + READ_WAIT
                 try:
-                    page = await self._store.read(after, selection, until=until)
+                    page = await self._store.read(after, event_filter, until=until)
                 except MicroosError:
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if page is None:
@@ -502,15 +506,17 @@ class GroupConsumer:
                 await self._clock.sleep_until(now + RETRY_DELAY)
             else:
                 if page.missing:
-                    why = "some older events are unavailable on all nodes, so the group skips them"
-                    self._report_failure("", why)
-                for found in page.events:
-                    core.offer(found)
+                    reason = (
+                        "some older events are unavailable on all nodes, so the group skips them"
+                    )
+                    self._report_failure("", reason)
+                for stored in page.events:
+                    core.offer(stored)
                 core.read_until(page.position)
-                self._begin(core, session, nursery)
+                self._dispatch(core, session, nursery)
                 await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
 
-    async def _report(self, core: ConsumerCore, session: NodeSession) -> None:
+    async def _commit_offsets(self, core: ConsumerCore, session: NodeSession) -> None:
         """Commit offsets periodically, or immediately if something is waiting for them."""
         number = 0
         while True:
@@ -520,14 +526,14 @@ class GroupConsumer:
                 while not core.is_urgent:
                     await self._is_urgent.park()
             number += 1
-            progress = core.report(self._queued.copy())
-            keeps = tuple(sorted(core.partitions)) if core.is_leaving else None
-            report = CommitOffsets(self.declared.group, self._number, number, progress, keeps)
+            progress = core.prepare_commit(self._queued.copy())
+            still_owned = tuple(sorted(core.partitions)) if core.is_leaving else None
+            report = CommitOffsets(self.declared.group, self._number, number, progress, still_owned)
             try:
                 await self._submit(session, report)
             except MicroosError:
                 session.end("revoked")  # This cancels `_consume`.
-            core.reported()
+            core.committed()
             self.notify()
             for each in self._groups.consumers:
                 each._progressed.unpark_all()  # It may have been waiting for its turn to isolate.
@@ -543,32 +549,32 @@ class GroupConsumer:
     ) -> None:
         if isinstance(item, DeadLetter):
             if await self._store_dead_letter(item):
-                core.handled(item.found)
+                core.handled(item.stored)
             else:
-                core.failed(item.found, item.why, self._clock.now(), for_good=True)
+                core.failed(item.stored, item.reason, self._clock.now(), permanent=True)
         elif session.lost or self._leases.stopping.is_reached:  # It began after the spawn.
-            core.not_started(item.found, self._clock.now())
+            core.not_started(item.stored, self._clock.now())
         else:
             error = await self._attempt(item, session)
-            is_queued = item.found.position in self._queued
-            self._queued.discard(item.found.position)
+            is_queued = item.stored.position in self._queued
+            self._queued.discard(item.stored.position)
             if error is None:
-                core.handled(item.found)
+                core.handled(item.stored)
             elif is_queued or self._leases.stopping.is_reached:
-                core.not_started(item.found, self._clock.now())
+                core.not_started(item.stored, self._clock.now())
                 self._changed.set()
             else:
                 is_wrong_type = isinstance(error, RejectedError) and (
                     error.facts.get("endpoint") == self.declared.name
                 )
                 now = self._clock.now()
-                core.failed(item.found, str(error), now, for_good=is_wrong_type)
+                core.failed(item.stored, str(error), now, permanent=is_wrong_type)
                 self._changed.set()  # There may be a new deadline.
-        self._begin(core, session, nursery)
+        self._dispatch(core, session, nursery)
 
     async def _attempt(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
         """Like `_handle`, but after a failure also wait until the handler has really ended."""
-        position, activity = delivery.found.position, Activity()
+        position, activity = delivery.stored.position, Activity()
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
         try:
             error: MicroosError | None = None
@@ -591,8 +597,8 @@ class GroupConsumer:
 
     async def _handle(self, delivery: EventDelivery) -> MicroosError | None:
         """Run the handler. Return None on success, or else the error."""
-        found, name, subscriber = delivery.found, self.declared.name, self._subscriber
-        record = decode_record(found.record)
+        stored, name, subscriber = delivery.stored, self.declared.name, self._subscriber
+        record = decode_record(stored.record)
         if not record.topic.endswith(DEAD_LETTER_SUFFIX) and (
             record.metadata.get(FAILED_GROUP) not in (None, "", self.declared.group)
         ):
@@ -602,7 +608,7 @@ class GroupConsumer:
             return None
         deadline = self._clock.now() + subscriber.timeout
         try:
-            arguments, flags = _arguments(record, found, delivery.attempt, subscriber, name)
+            arguments, flags = _arguments(record, stored, delivery.attempt, subscriber, name)
             incoming = IncomingCall(
                 name,
                 arguments,
@@ -613,13 +619,13 @@ class GroupConsumer:
                 flags,
                 record.span,
                 is_own=True,
-                on_start=partial(self._queued.remove, found.position),
+                on_start=partial(self._queued.remove, stored.position),
             )
-            self._queued.add(found.position)
+            self._queued.add(stored.position)
             with self._clock.timeout_at(deadline):
                 await subscriber.handler(incoming)
                 return None
-            if found.position in self._queued:
+            if stored.position in self._queued:
                 raise UnavailableError(
                     f"{name} could not start within its timeout (this doesn't count as an attempt); check for a blocked event loop, or raise rpc.threads"
                 )
@@ -628,41 +634,41 @@ class GroupConsumer:
             )
         except MicroosError as error:
             # The handler's traceback is logged separately, and doesn't identify the event.
-            id = id_of(record, found.position)
+            id = id_of(record, stored.position)
             self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
             return error
 
     async def _store_dead_letter(self, letter: DeadLetter) -> bool:
         """Publish a dead letter. Return False if that has to be left to the next owner."""
-        record = decode_record(letter.found.record)
-        id = id_of(record, letter.found.position)
+        record = decode_record(letter.stored.record)
+        id = id_of(record, letter.stored.position)
         self._report_failure(
             record.topic,
-            f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.why}",
+            f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.reason}",
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is a dead letter already.
-        is_refused = False
+        is_rejected = False
         while True:
             try:
                 await self._groups.publish_dead_letter(self.declared.group, letter)
                 return True
             except MicroosError as error:
-                if isinstance(error, RejectedError) and not is_refused:
-                    is_refused = True
+                if isinstance(error, RejectedError) and not is_rejected:
+                    is_rejected = True
                     self._report_failure(record.topic, str(error))
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if self._must_leave:
                 return False
 
-    def _report_failure(self, topic: str, why: str) -> None:
-        note = MessageFailed(self.declared.name, topic, why)
-        self._kernel.runtime.observe("messages", note)
+    def _report_failure(self, topic: str, reason: str) -> None:
+        diagnostic = MessageFailed(self.declared.name, topic, reason)
+        self._kernel.runtime.observe("messages", diagnostic)
 
 
 def _arguments(
     record: EventRecord,
-    found: StoredEvent,
+    stored: StoredEvent,
     attempt: int,
     subscriber: MessageSubscriber,
     endpoint: str,
@@ -679,9 +685,9 @@ def _arguments(
         else:
             value = msgspec.Raw(packed_value(record, subscriber.value_type))
     except (ValueError, RecursionError) as error:
-        why = f"{endpoint} cannot decode the event: {error}"
-        raise RejectedError(why, endpoint=endpoint) from error
+        reason = f"{endpoint} cannot decode the event: {error}"
+        raise RejectedError(reason, endpoint=endpoint) from error
     arguments: tuple[object, ...] = (value, record.topic) if subscriber.takes_topic else (value,)
     if subscriber.takes_event:
-        arguments = (value, event_of(record, found.position, None, attempt))
+        arguments = (value, event_of(record, stored.position, None, attempt))
     return (msgspec.json.encode(arguments), JSON) if is_json else (encode(arguments), 0)

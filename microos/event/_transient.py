@@ -254,12 +254,12 @@ class MessageBus:
             return self._wait_for_room(full)
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
-    def send_copy(self, topic: str, value: bytes, span: bytes) -> None:
+    def forward_event(self, topic: str, value: bytes, span: bytes) -> None:
         """Forward a durable event to transient subscribers, dropping it rather than waiting."""
         for targets in self._find_targets(topic):
-            able = [target for target in targets if self._has_room(target.node_id)]
-            if able:
-                self._send(topic, msgspec.Raw(value), able, span)
+            available = [target for target in targets if self._has_room(target.node_id)]
+            if available:
+                self._send(topic, msgspec.Raw(value), available, span)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
 
@@ -318,13 +318,13 @@ class MessageBus:
         self._kernel.calls.post(
             outbox.node_id,
             ENDPOINT,
-            encode([sent for sent, _ in batch]),
+            encode([envelope for envelope, _ in batch]),
             self._clock.now() + TIMEOUT,
-            partial(self._answered, outbox, batch),
+            partial(self._on_response, outbox, batch),
             gather=True,
         )
 
-    def _answered(
+    def _on_response(
         self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome
     ) -> None:
         """Process an acknowledgement, failing rejected messages over within their group."""
@@ -334,17 +334,17 @@ class MessageBus:
         if not isinstance(outcome, MicroosError):
             outbox.is_slow = False
             try:
-                refused = {*_decode_rejected(outcome.body)} if outcome.body else ()
-                failed = [waiting for n, waiting in enumerate(batch) if n in refused]
+                rejected = {*_decode_rejected(outcome.body)} if outcome.body else ()
+                failed = [waiting for n, waiting in enumerate(batch) if n in rejected]
             except RemoteProtocolError:
                 self._kernel.runtime.counters["messages.lost"] += len(batch)
         elif isinstance(outcome, UnavailableError):
             failed = batch
         else:
             self._kernel.runtime.counters["messages.lost"] += len(batch)
-        for sent, others in failed:
+        for envelope, others in failed:
             if others:
-                self._send(sent.topic, sent.value, others, sent.span)
+                self._send(envelope.topic, envelope.value, others, envelope.span)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
         if outbox.waiting:
@@ -368,23 +368,25 @@ class MessageBus:
 
     def _receive(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         """Acknowledge a batch before handling it. The response lists the rejected indexes."""
-        refused = [n for n, sent in enumerate(_decode(body)) if not self._accept(sent, sender)]
-        return encode(refused) if refused else b""
+        rejected = [
+            n for n, envelope in enumerate(_decode(body)) if not self._accept(envelope, sender)
+        ]
+        return encode(rejected) if rejected else b""
 
-    def _accept(self, sent: MessageEnvelope, sender: NodeId) -> bool:
+    def _accept(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
         """Dispatch a message. Return False if its subscription has ended or is overloaded."""
-        name = sent.subscription
+        name = envelope.subscription
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
         if self.access.guards_data and not (
-            self._may_send(sent.topic, sender)
+            self._may_send(envelope.topic, sender)
             # A reader checks this itself, for the account on whose behalf it reads.
-            and (reader is not None or self.access.allows("event.read", sent.topic))
+            and (reader is not None or self.access.allows("event.read", envelope.topic))
         ):
             self._kernel.runtime.counters["messages.forbidden"] += 1
             return True
         # A previous process of this node may have used the name for a different subscription.
-        if reader is not None and reader.wants(sent.topic):
-            has_room = reader.put(sent)
+        if reader is not None and reader.matches(envelope.topic):
+            has_room = reader.put(envelope)
         elif subscriber is None:
             return False
         else:
@@ -392,7 +394,7 @@ class MessageBus:
             if has_room:
                 try:
                     self._kernel.calls.handlers.start(
-                        name, partial(self._handle, subscriber, sent, sender)
+                        name, partial(self._handle, subscriber, envelope, sender)
                     )
                 except UnavailableError:  # This node is stopping.
                     return False
@@ -401,8 +403,8 @@ class MessageBus:
             self._overloaded.pop(name, None)
         elif name not in self._overloaded:
             self._overloaded[name] = None
-            why = f"{name} is overloaded and is rejecting messages; speed it up, or add a subscriber to its group"
-            self.failed(sent, why)
+            reason = f"{name} is overloaded and is rejecting messages; speed it up, or add a subscriber to its group"
+            self.failed(envelope, reason)
         return has_room
 
     def _may_send(self, topic: str, sender: NodeId) -> bool:
@@ -412,15 +414,21 @@ class MessageBus:
         )
 
     async def _handle(
-        self, subscriber: MessageSubscriber, sent: MessageEnvelope, sender: NodeId, _: IncomingCall
+        self,
+        subscriber: MessageSubscriber,
+        envelope: MessageEnvelope,
+        sender: NodeId,
+        _: IncomingCall,
     ) -> bytes:
-        name, value = sent.subscription, bytes(sent.value)
+        name, value = envelope.subscription, bytes(envelope.value)
         arguments = (
-            _array_2 + value + encode(sent.topic) if subscriber.takes_topic else (_array_1 + value)
+            _array_2 + value + encode(envelope.topic)
+            if subscriber.takes_topic
+            else (_array_1 + value)
         )
         deadline = self._clock.now() + subscriber.timeout
         incoming = IncomingCall(
-            name, arguments, sender, deadline, 1, NO_METADATA, 0, sent.span, is_own=True
+            name, arguments, sender, deadline, 1, NO_METADATA, 0, envelope.span, is_own=True
         )
         failure: str | None = (
             f"{name} timed out after {subscriber.timeout:g} s and was cancelled; "
@@ -436,13 +444,13 @@ class MessageBus:
         finally:
             self._running[name] -= 1
         if failure is not None:
-            self.failed(sent, failure)
+            self.failed(envelope, failure)
         return b""
 
-    def failed(self, sent: MessageEnvelope, why: str) -> None:
+    def failed(self, envelope: MessageEnvelope, reason: str) -> None:
         """Log a message that wasn't handled."""
-        note = MessageFailed(sent.subscription, sent.topic, why)
-        self._kernel.runtime.observe("messages", note)
+        diagnostic = MessageFailed(envelope.subscription, envelope.topic, reason)
+        self._kernel.runtime.observe("messages", diagnostic)
 
     def subscribe(self, *patterns: str, type: Any, group: str) -> MessageReader[Any]:
         """Return a reader for the messages that match `patterns`."""
@@ -499,19 +507,19 @@ class _MessageInbox:
         self.changed = trio.lowlevel.ParkingLot()
         self.has_ended = False
 
-    def wants(self, topic: str) -> bool:
+    def matches(self, topic: str) -> bool:
         """Return whether the subscription matches `topic`."""
         return any(topic_matches(pattern, topic) for pattern in self.subscription.patterns)
 
-    def put(self, sent: MessageEnvelope) -> bool:
+    def put(self, envelope: MessageEnvelope) -> bool:
         """Enqueue a message, or return False if the queue is full."""
-        size = len(sent.value)
+        size = len(envelope.value)
         if (
             len(self.waiting) >= limits.MESSAGES_WAITING
             or self.waiting_bytes + size > limits.MESSAGES_WAITING_BYTES
         ):
             return False
-        self.waiting.append(sent)
+        self.waiting.append(envelope)
         self.waiting_bytes += size
         if len(self.waiting) == 1:
             self.changed.unpark_all()
@@ -552,12 +560,12 @@ class MessageReader(ClosableIterator[Message[T]]):
     async def __anext__(self) -> Message[T]:
         """Return the next message. Messages of the wrong type are logged and dropped."""
         while True:
-            sent = await in_node(self._next())
+            envelope = await in_node(self._next())
             try:
-                return Message(sent.topic, self._codec.decode(sent.value))
+                return Message(envelope.topic, self._codec.decode(envelope.value))
             except (InvalidValueError, MicroosError) as error:
-                why = f"the message is not of type {type_name(self._codec.hint)}: {error}"
-                in_node_now(partial(self._messages.failed, sent, why))
+                reason = f"the message is not of type {type_name(self._codec.hint)}: {error}"
+                in_node_now(partial(self._messages.failed, envelope, reason))
 
     async def _next(self) -> Any:
         # These messages were acknowledged to their publishers, so closing must not drop them.
@@ -571,7 +579,7 @@ class MessageReader(ClosableIterator[Message[T]]):
                     raise StopAsyncIteration
                 require_read(self._access, inbox.subscription.patterns)
                 await inbox.changed.park()
-            sent = inbox.waiting.popleft()
-            inbox.waiting_bytes -= len(sent.value)
-            if not self._access.guards_data or self._access.allows("event.read", sent.topic):
-                return sent
+            envelope = inbox.waiting.popleft()
+            inbox.waiting_bytes -= len(envelope.value)
+            if not self._access.guards_data or self._access.allows("event.read", envelope.topic):
+                return envelope

@@ -106,7 +106,7 @@ def members(*groups: Group) -> Callable[[int], list[Service]]:
 async def joined(cluster: Cluster, *groups: Group) -> None:
     """Wait until all members of the groups have partitions."""
     await cluster.ready()
-    state = cluster.nodes[0].event._groups_of_node.machine.groups
+    state = cluster.nodes[0].event._consumer_groups.machine.groups
 
     def all_joined() -> bool:
         return all(
@@ -236,7 +236,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
 def key_of(cluster: Cluster, machine: int) -> str:
     """Return a key whose events the member on a machine handles."""
     node = cluster[machine]
-    state = node.event._groups_of_node.machine.groups["mailer"]
+    state = node.event._consumer_groups.machine.groups["mailer"]
     names = {member: found.node for member, found in state.consumers}
     for number in range(10_000):
         owner = state.partitions[key_hash(str(number), 0) % PARTITIONS].owner
@@ -374,7 +374,7 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
             assert behind == {"slow": begin + 40, "fast": 0}
             await cluster.sleep(5.0)
         assert slow.values == [0]
-        partitions = cluster[0].event._groups_of_node.machine.groups["slow"].partitions
+        partitions = cluster[0].event._consumer_groups.machine.groups["slow"].partitions
         assert (
             sum(len(each.progress.pending) for each in partitions) == limits.EVENTS_PENDING_PER_KEY
         )

@@ -14,7 +14,7 @@ def test_event_can_fail_for_days() -> None:
     core.offer(StoredEvent(1, 0, b""))
     (delivery,) = core.take(0.0)
     assert isinstance(delivery, EventDelivery)
-    core.failed(delivery.found, "raised", 0.0)
+    core.failed(delivery.stored, "raised", 0.0)
     assert core.deadline == 60.0
 
 
@@ -29,7 +29,9 @@ def test_next_owner_of_an_idle_partition_does_not_begin_with_old_events() -> Non
         core.read_until(position)
         (delivery,) = core.take(0.0)
         assert isinstance(delivery, EventDelivery)
-        core.handled(delivery.found)
-        reported.update({progress.partition: progress.position for progress in core.report()})
-        core.reported()
+        core.handled(delivery.stored)
+        reported.update(
+            {progress.partition: progress.position for progress in core.prepare_commit()}
+        )
+        core.committed()
     assert reported == {0: IDLE_COMMIT_PERIOD, 1: IDLE_COMMIT_PERIOD}

@@ -81,20 +81,20 @@ class Member:
         if core.has_progress and not self.is_reporting:
             self.is_reporting = True
             delay = 0.001 if core.is_urgent else 0.1
-            sim.after(delay, self.report)
+            sim.after(delay, self.prepare_commit)
         if self.is_leaving and not core.partitions:
             sim.commit(self, LeaveGroup(GROUP, 1))
             self.is_alive = False
 
-    def report(self) -> None:
+    def prepare_commit(self) -> None:
         if self.is_alive:
             self.reports += 1
-            self.sim.commit(self, CommitOffsets(GROUP, 1, self.reports, self.core.report()))
-            self.core.reported()
+            self.sim.commit(self, CommitOffsets(GROUP, 1, self.reports, self.core.prepare_commit()))
+            self.core.committed()
             self.is_reporting = False
 
     def start(self, item: EventDelivery | DeadLetter) -> None:
-        sim, found = self.sim, item.found
+        sim, found = self.sim, item.stored
         if isinstance(item, DeadLetter):
             sim.dead[found.position] = item.attempts
             self.core.handled(found)
@@ -172,7 +172,7 @@ class Simulation:
         self.events.append(StoredEvent(position, key, b"x"))
 
     def begins(self, member: Member, item: EventDelivery) -> None:
-        found = item.found
+        found = item.stored
         if self.ordered:
             assert found.key not in self.running.values(), "two events of one key at once"
             before = self.order.get(found.key, 0)
@@ -268,25 +268,25 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
             core.read_until(page[-1].position)
             wanted = None
         running += core.take(now)
-        assert len({item.found.key for item in running}) == len(running), "two of one key at once"
+        assert len({item.stored.key for item in running}) == len(running), "two of one key at once"
         random.shuffle(running)
         for _ in range(random.randrange(len(running) + 1)):
             item = running.pop()
-            key = item.found.key
+            key = item.stored.key
             if key in failing and isinstance(item, EventDelivery):
-                core.failed(item.found, "raised", now)
+                core.failed(item.stored, "raised", now)
                 continue
-            core.handled(item.found)
-            ended[key].append(item.found.position)
+            core.handled(item.stored)
+            ended[key].append(item.stored.position)
             if key not in failing:
                 healthy_until = now
         if not running:
             now += 0.1
             if now < 20 and random.random() < 0.05:  # Another member takes over.
                 core.revoke(0)
-                (progress,) = core.report()
+                (progress,) = core.prepare_commit()
                 core, wanted = ConsumerCore(attempts=3), None
-                core.assign(msgspec.structs.replace(progress, gives=False), stored)
+                core.assign(msgspec.structs.replace(progress, releases=False), stored)
     for key, positions in ended.items():
         assert positions == [found.position for found in log if found.key == key]
     assert healthy_until < 30.0 < now
@@ -313,7 +313,7 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
         read()
     handled = []
     while running:
-        found = running.pop(0).found
+        found = running.pop(0).stored
         core.handled(found)
         handled.append(found)
         read()

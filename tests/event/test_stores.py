@@ -335,7 +335,7 @@ async def test_group_handles_events_of_redis_after_a_member_has_crashed(server: 
             env={**os.environ, **environment},
             check=False,
         )
-        groups = member.event._groups_of_node.machine.groups
+        groups = member.event._consumer_groups.machine.groups
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run)  # The block waits until this process has ended.

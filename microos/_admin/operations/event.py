@@ -419,8 +419,8 @@ async def list_topics(node: Node) -> TopicList:
     topics: dict[str, TopicSummary] = {}
     for event in newest:
         if event.topic not in topics:
-            readers = [group for selection, group in groups if selection.selects_topic(event.topic)]
+            readers = [group for selection, group in groups if selection.matches_topic(event.topic)]
             topics[event.topic] = TopicSummary(event.topic, milliseconds(event.time), readers)
         topics[event.topic].event_count += 1
-    idle = [group for selection, group in groups if not any(map(selection.selects_topic, topics))]
+    idle = [group for selection, group in groups if not any(map(selection.matches_topic, topics))]
     return TopicList(len(newest), [topics[name] for name in sorted(topics)], idle)

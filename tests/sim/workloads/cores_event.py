@@ -203,10 +203,10 @@ class GroupMember:
     async def _report(self) -> None:
         self._is_reporting = True
         self._reports += 1
-        report = CommitOffsets(GROUP, self._number, self._reports, self._core.report())
+        report = CommitOffsets(GROUP, self._number, self._reports, self._core.prepare_commit())
         if isinstance(await self._submit(report), CommandRejected):
             self._session.end("revoked")
-        self._core.reported()
+        self._core.committed()
         self._is_reporting, self._report_at = False, self._now() + REPORT_INTERVAL
 
     async def _submit(
@@ -222,7 +222,7 @@ class GroupMember:
         return None
 
     async def _process(self, item: EventDelivery | DeadLetter) -> None:
-        found = item.found
+        found = item.stored
         if isinstance(item, DeadLetter):
             await self._users.publish(item.record(GROUP))
             self._core.handled(found)

@@ -139,7 +139,7 @@ class EventUsers:
 
 def _session_of(node: Node, key: int) -> NodeSession | None:
     """Return the session of this node that owns the partition of a key."""
-    partition = node.event._groups_of_node.machine.groups[GROUP].partitions[key % PARTITIONS]
+    partition = node.event._consumer_groups.machine.groups[GROUP].partitions[key % PARTITIONS]
     group = node._kernel.log.group
     if partition.owner is None or group is None:
         return None
