@@ -185,7 +185,8 @@ class Events(Handle):
                     if not ids:
                         raise
                     raise UncertainError(
-                        f"only the first {len(ids)} of {len(records)} events of {topic!r} were definitely stored: {error}; republish the rest",
+                        f"only the first {len(ids)} of {len(records)} events of {topic!r} were "
+                        f"definitely stored: {error}; republish the rest",
                         stored=len(ids),
                     ) from error
                 repeated = frozenset(published.repeated)
@@ -221,13 +222,15 @@ class Events(Handle):
             require_str(name, text)
             if len(text) > limits.EVENT_STRING_LENGTH // 2:
                 raise LimitError(
-                    f"cannot publish to {topic!r}: its {name} has {len(text)} characters, but the limit is {limits.EVENT_STRING_LENGTH // 2}"
+                    f"cannot publish to {topic!r}: its {name} has {len(text)} characters, but the "
+                    f"limit is {limits.EVENT_STRING_LENGTH // 2}"
                 )
         if not isinstance(metadata, Mapping):
             raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
         if len(metadata) > limits.EVENT_METADATA_PAIRS - 4:
             raise LimitError(
-                f"cannot publish to {topic!r}: it has {len(metadata)} metadata entries, but the limit is "
+                f"cannot publish to {topic!r}: it has {len(metadata)} metadata entries, but the "
+                "limit is "
                 f"{limits.EVENT_METADATA_PAIRS - 4}"
             )
         for name, text in metadata.items():
@@ -242,7 +245,8 @@ class Events(Handle):
             data = value.encode() if isinstance(value, str) else value
             if not isinstance(data, bytes):
                 raise TypeError(
-                    f"cannot publish to {topic!r}: with a content type, the value must be bytes or str, got {type(value).__name__}"
+                    f"cannot publish to {topic!r}: with a content type, the value must be bytes "
+                    f"or str, got {type(value).__name__}"
                 )
         else:
             data = codec.encode(value, f"topic {topic!r}")
@@ -423,7 +427,8 @@ class Events(Handle):
             yield
             return
         raise UnavailableError(
-            f"event.{operation} did not finish within {timeout:g} s; retry, or pass a longer timeout",
+            f"event.{operation} did not finish within {timeout:g} s; retry, or pass a longer "
+            "timeout",
             reason="deadline",
         )
 
@@ -678,7 +683,8 @@ class Topic(Handle, Generic[T]):
         for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
             if given and len(given) != len(values):
                 raise ValueError(
-                    f"cannot publish to {self.name!r}: got {len(values)} values but {len(given)} {name}"
+                    f"cannot publish to {self.name!r}: got {len(values)} values but {len(given)} "
+                    f"{name}"
                 )
         records = [
             self._events._record(

@@ -219,7 +219,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         match command:
             case JoinGroup():
                 self._join((session, command.consumer), command, events)
-            case LeaveGroup(name, member):
+            case LeaveGroup(name, consumer):
                 self._remove(name, ((session, consumer),), events)
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
@@ -244,13 +244,15 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         if group.consumers and set(group.patterns) != set(body.patterns):
             # Each event goes to a single consumer, so one with different topics would skip it.
             raise ConflictError(
-                f"group {body.group!r} has consumers with different topics: {', '.join(group.patterns)}; "
+                f"group {body.group!r} has consumers with different topics: "
+                f"{', '.join(group.patterns)}; "
                 "use another group, or stop those consumers",
                 reason="exists",
             )
         if len(group.consumers) >= limits.EVENT_CONSUMERS_MAX:
             raise LimitError(
-                f"group {body.group!r} already has the maximum of {limits.EVENT_CONSUMERS_MAX} consumers",
+                f"group {body.group!r} already has the maximum of {limits.EVENT_CONSUMERS_MAX} "
+                "consumers",
                 reason="count",
             )
         if group.consumer(consumer) is None:
@@ -287,7 +289,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         group = self.groups.get(name)
         if group is not None and group.consumers:
             raise ConflictError(
-                f"group {name!r} still has {len(group.consumers)} consumers; stop them before deleting it",
+                f"group {name!r} still has {len(group.consumers)} consumers; stop them before "
+                "deleting it",
                 reason="exists",
             )
         self.groups.pop(name, None)

@@ -253,12 +253,15 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         ]
         if new and self.is_paused:
             raise LimitError(
-                "new events are rejected because the leader's disk is nearly full, and the remaining space is reserved for config and locks; free up disk space, or retain fewer events with `microos event retention --size`",
+                "new events are rejected because the leader's disk is nearly full, and the "
+                "remaining space is reserved for config and locks; free up disk space, or retain "
+                "fewer events with `microos event retention --size`",
                 reason="quota",
             )
         if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
             raise OverloadedError(
-                f"more than {limits.EVENT_IDS_MAX} events with explicit ids were published within ten minutes; publish more slowly, or omit `id=`"
+                f"more than {limits.EVENT_IDS_MAX} events with explicit ids were published within "
+                "ten minutes; publish more slowly, or omit `id=`"
             )
         added: dict[str, int] = {}
         for event, size in new:

@@ -75,7 +75,8 @@ class EventPublisher:
                 raise request.result
         except UncertainError as error:
             raise UncertainError(
-                f"the event was sent but not acknowledged within {timeout:g} s, so it may or may not have been stored; if it has an `id`, it is safe to publish it again"
+                f"the event was sent but not acknowledged within {timeout:g} s, so it may or may "
+                "not have been stored; if it has an `id`, it is safe to publish it again"
             ) from error
         finally:
             self._callers -= 1

@@ -168,7 +168,8 @@ class RedisLog:
                 self._requests.remove(request)
         if not request.is_sent:
             raise UnavailableError(
-                f"event.backend: nothing was sent within {timeout:g} s, because Redis has not responded to earlier requests; check the server"
+                f"event.backend: nothing was sent within {timeout:g} s, because Redis has not "
+                "responded to earlier requests; check the server"
             )
         if request.result is None:
             raise _uncertain(f"no response within {timeout:g} s", "deadline")
@@ -233,7 +234,8 @@ class RedisLog:
         """
         if command.quotas:
             raise RejectedError(
-                "event.backend: topic quotas aren't supported with Redis; limit the total size of the log instead"
+                "event.backend: topic quotas aren't supported with Redis; limit the total size "
+                "of the log instead"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
             return await self._run(partial(self._set_retention, command))
@@ -380,9 +382,10 @@ def _rejected(error: Exception) -> RejectedError:
     )
 
 
-def _uncertain(reason: str, reason: str) -> UncertainError:
+def _uncertain(detail: str, reason: str) -> UncertainError:
     return UncertainError(
-        f"event.backend: {reason}; the events may have been stored; it is safe to republish those that have an `id`",
+        f"event.backend: {detail}; the events may have been stored; it is safe to republish those "
+        "that have an `id`",
         reason=reason,
     )
 

@@ -245,7 +245,8 @@ class ConsumerGroups:
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
                 # Each event goes to only one of them, and the wrong one would skip it.
                 raise ValueError(
-                    f"{declared.name} and {other.name} are both in group {declared.group!r} but have different topics; choose another group for one of them, or declare one "
+                    f"{declared.name} and {other.name} are both in group {declared.group!r} but "
+                    "have different topics; choose another group for one of them, or declare one "
                     "handler for all these topics"
                 )
         consumer = GroupConsumer(self, declared, subscriber)
@@ -627,7 +628,8 @@ class GroupConsumer:
                 return None
             if stored.position in self._queued:
                 raise UnavailableError(
-                    f"{name} could not start within its timeout (this doesn't count as an attempt); check for a blocked event loop, or raise rpc.threads"
+                    f"{name} could not start within its timeout (this doesn't count as an "
+                    "attempt); check for a blocked event loop, or raise rpc.threads"
                 )
             raise UnavailableError(
                 f"{name} timed out and was cancelled; pass a longer timeout to `Service.on`"

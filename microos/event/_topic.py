@@ -67,7 +67,8 @@ def check_publishable(topic: str) -> None:
     check_topic(topic)
     if topic.startswith(PLATFORM_PREFIX):
         raise ValueError(
-            f"cannot publish to {topic!r}: the prefix {PLATFORM_PREFIX!r} is reserved for microos; choose another topic"
+            f"cannot publish to {topic!r}: the prefix {PLATFORM_PREFIX!r} is reserved for "
+            "microos; choose another topic"
         )
 
 
@@ -81,7 +82,8 @@ def check_patterns(patterns: Sequence[str]) -> None:
     """
     if not 0 < len(patterns) <= limits.TOPIC_PATTERNS:
         raise ValueError(
-            f"expected 1 to {limits.TOPIC_PATTERNS} topic patterns, such as 'order.*', got {len(patterns)}"
+            f"expected 1 to {limits.TOPIC_PATTERNS} topic patterns, such as 'order.*', got "
+            f"{len(patterns)}"
         )
     for pattern in patterns:
         _check(pattern, "a topic")
@@ -107,7 +109,8 @@ def _check(text: str, what: str) -> None:
     require_str(what, text)
     if not all(text.split(".")) or len(text) > limits.TOPIC_LENGTH:
         raise ValueError(
-            f"{what} must be a dot-separated name of at most {limits.TOPIC_LENGTH} characters, got {text!r}"
+            f"{what} must be a dot-separated name of at most {limits.TOPIC_LENGTH} characters, "
+            f"got {text!r}"
         )
 
 

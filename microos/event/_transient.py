@@ -221,7 +221,8 @@ class MessageBus:
         packed = msgspec.Raw(data)
         if len(packed) > limits.MESSAGE_MAX:
             raise LimitError(
-                f"a message to {topic!r} is {len(packed)} bytes, but the limit is {limits.MESSAGE_MAX}; put the data in the KV store and publish its key instead"
+                f"a message to {topic!r} is {len(packed)} bytes, but the limit is "
+                f"{limits.MESSAGE_MAX}; put the data in the KV store and publish its key instead"
             )
         if receivers is None:
             receivers = self._find_targets(topic)
