@@ -60,11 +60,9 @@ def _check_denials(target: CommandTarget) -> None:
             "permissive` for a while, or pass --yes"
         )
     report = target.call("policy.denials")
-    denials = [each for each in report["refusals"] if not each["enforced"]]
+    denials = [each for each in report["denials"] if not each["enforced"]]
     if denials:
-        target._replace(as_json=False).render(
-            "policy.denials", {"refusals": denials, "missing": []}
-        )
+        target._replace(as_json=False).render("policy.denials", {"denials": denials, "missing": []})
     if denials or report["missing"]:
         silent = f", and {', '.join(report['missing'])} did not answer" if report["missing"] else ""
         raise click.UsageError(

@@ -126,7 +126,7 @@ class History(Handle):
     """
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
-        """Applications don't call this; use `node.history`.
+        """Don't instantiate this class; use `node.history`.
 
         Args:
             statistics: A function that returns the node's current statistics.

@@ -142,7 +142,7 @@ class Metrics(Handle):
     """
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
-        """Applications don't call this; use `node.metrics`.
+        """Don't instantiate this class; use `node.metrics`.
 
         Args:
             statistics: A function that returns the node's current statistics.

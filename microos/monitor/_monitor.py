@@ -36,7 +36,7 @@ CHECKS = "microos.checks"
 USAGE = "microos.usage"
 """The internal endpoint that returns a node's `Usage`."""
 
-REFUSALS = "microos.refusals"
+REFUSALS = "microos.denials"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
 
 DROPPED = (CANCELLED, "UncertainError")
@@ -218,7 +218,7 @@ class FoundRefusals(msgspec.Struct, frozen=True):
         ([], ())
     """
 
-    refusals: list[Refusal]
+    denials: list[Refusal]
     """The denials, most frequent first."""
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time."""
@@ -254,7 +254,7 @@ class Monitor(Handle):
         self._checks = CheckRunner(kernel, name, checks)
         kernel.calls.serve(CHECKS, self._answer_checks)
         kernel.calls.serve(USAGE, self._answer_usage)
-        kernel.calls.serve(REFUSALS, self._answer_refusals)
+        kernel.calls.serve(REFUSALS, self._handle_denials)
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -319,7 +319,7 @@ class Monitor(Handle):
         nodes = [msgspec.structs.replace(answers[name], node=name) for name in sorted(answers)]
         return FoundUsage(nodes, missing)
 
-    async def refusals(self, *, timeout: float = 1.0) -> FoundRefusals:
+    async def denials(self, *, timeout: float = 1.0) -> FoundRefusals:
         """Return the requests that nodes have denied, or would deny if the policy were enforced.
 
         Args:
@@ -332,14 +332,14 @@ class Monitor(Handle):
         counts: Counter[AccessDenied] = Counter()
         times: dict[AccessDenied, float] = {}
         for found in answers.values():
-            for refused, (count, last) in found:
-                counts[refused] += count
-                times[refused] = max(last, times.get(refused, 0.0))
-        refusals = [
-            Refusal(**msgspec.structs.asdict(refused), count=count, last=times[refused])
-            for refused, count in counts.most_common(limits.DENIAL_KINDS_MAX)
+            for denied, (count, last) in found:
+                counts[denied] += count
+                times[denied] = max(last, times.get(denied, 0.0))
+        denials = [
+            Refusal(**msgspec.structs.asdict(denied), count=count, last=times[denied])
+            for denied, count in counts.most_common(limits.DENIAL_KINDS_MAX)
         ]
-        return FoundRefusals(refusals, missing)
+        return FoundRefusals(denials, missing)
 
     def _readiness(self) -> Readiness:
         """Return whether this node should receive traffic, along with its check results.
@@ -365,7 +365,7 @@ class Monitor(Handle):
     async def _answer_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())
 
-    async def _answer_refusals(self, call: IncomingCall) -> bytes:
+    async def _handle_denials(self, call: IncomingCall) -> bytes:
         return encode(list(self._kernel.access_control.refusals.items()))
 
     async def _answer_usage(self, call: IncomingCall) -> bytes:

@@ -202,7 +202,7 @@ class Traces(Handle):
     def __init__(
         self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
     ) -> None:
-        """Applications don't call this; use `node.trace`.
+        """Don't instantiate this class; use `node.trace`.
 
         Args:
             name: This node's name.

@@ -721,7 +721,7 @@ def test_others_may_send_the_commands_of_an_observer_whose_log_cannot_begin(
         for value in range(5):
             await observer.config.set("limits", value, timeout=1.0)
             await cluster.sleep(1.0)
-        assert not (await observer.monitor.refusals()).refusals
+        assert not (await observer.monitor.denials()).denials
 
     settings = SETTINGS.replace(raft={"voters": 1, "learners": 2})
     run_cluster(scenario, 4, seed=6, first=0, settings=settings)
@@ -791,7 +791,7 @@ def test_no_member_can_pose_as_another() -> None:
         assert cluster[3].discovery.services() == ("bank", "orders")
         assert cluster[1].discovery.services() == ("orders",)
 
-        refused = (await cluster[1].monitor.refusals()).refusals
+        refused = (await cluster[1].monitor.denials()).denials
         assert {(refusal.resource, refusal.source) for refusal in refused} == {
             ("cluster.announce", "n0"),
             ("cluster.session", "n2"),

@@ -104,7 +104,7 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
         node.wait_ready()
         assert ready("pass", "passing") == ""
         found[0] = ConnectionError("no connection")
-        assert ready("fail", "critical") == "the check stock.database fails: no connection"
+        assert ready("fail", "critical") == "health check stock.database is failing: no connection"
         assert client.get("/health/live").status_code == 200
         found[0] = "slow"
         assert ready("pass", "warning") == ""

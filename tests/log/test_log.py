@@ -82,7 +82,7 @@ GOLDEN: list[tuple[object, object]] = [
     (None, None),
     (Order("o-1", Decimal("9.95")), '{"id":"o-1","total":"9.95"}'),
     (["a", 1], '["a",1]'),
-    (Unprintable(), "<Unprintable without a text: RuntimeError>"),
+    (Unprintable(), "<unprintable Unprintable: RuntimeError>"),
 ]
 
 
@@ -594,7 +594,7 @@ def test_a_file_that_was_moved_away_is_written_anew(
     ("use", "message"),
     [
         (lambda: log.setup(level="verbose"), "unknown level 'verbose'; use debug, info"),
-        (lambda: log.setup(rate_max=0), "rate_max is 0; use a positive number, or math.inf"),
+        (lambda: log.setup(rate_max=0), "positive rate_max, or math.inf for no limit, got 0"),
     ],
 )
 def test_wrong_settings_are_named(use: Callable[[], None], message: str) -> None:

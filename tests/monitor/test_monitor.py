@@ -195,7 +195,7 @@ def test_results_of_a_check_become_states_notes_and_log_events() -> None:
 
     cluster = run_cluster(scenario, 1, seed=2, services=services)
 
-    wrong = "the check returned a value of type bool; return None or a text"
+    wrong = "the check returned a value of type bool; return None or a string"
     assert found["patient"] == [
         ("passing", ""),
         ("passing", "down"),

@@ -169,7 +169,7 @@ async def test_another_microos_error_is_logged_and_becomes_the_cause(how: str) -
         (
             "broken",
             "tests.service.test_serving.Broken",
-            "Broken: <Broken without a text: ValueError>",
+            "Broken: <unprintable Broken: ValueError>",
         ),
         ("group", "builtins.ExceptionGroup", "ExceptionGroup: two (2 sub-exceptions)"),
         ("half", "builtins.OSError", r"OSError: \udc80"),

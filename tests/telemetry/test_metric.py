@@ -54,8 +54,8 @@ def test_each_kind_keeps_one_series_for_each_combination_of_labels() -> None:
         (lambda m: m.labels("a", "b"), r"found \['a', 'b'\]"),
         (lambda m: m.labels(shpo="a"), r"found \{'shpo': 'a'\}"),
         (lambda m: m.labels("a", shop="b"), "has the labels"),
-        (lambda m: m.labels("a").inc(-1), "a counter only grows, so it cannot add -1; use a Gauge"),
-        (lambda m: m.labels("a").inc(float("nan")), "a counter only grows"),
+        (lambda m: m.labels("a").inc(-1), "counters can only increase, got -1; use a Gauge"),
+        (lambda m: m.labels("a").inc(float("nan")), "counters can only increase"),
     ],
 )
 def test_wrong_use_is_named(use: Callable[[Counter], object], message: str) -> None:
@@ -72,9 +72,9 @@ def test_wrong_declarations_are_named() -> None:
         Gauge("or-ders", "Orders placed.", registry=registry)
     with pytest.raises(ValueError, match=r"write \['shop'\]"):
         Gauge("open", "Orders.", "shop", registry=registry)
-    with pytest.raises(ValueError, match="only counters end with _total"):
+    with pytest.raises(ValueError, match="only counters may end with _total"):
         Gauge("open_total", "Orders.", registry=registry)
-    with pytest.raises(ValueError, match="are not unique, or one is `le`"):
+    with pytest.raises(ValueError, match="contain a duplicate or `le`"):
         Histogram("took", "Time.", ["le"], registry=registry)
     with pytest.raises(
         TypeError, match="says what it measures, found \\['shop'\\]; the names of the"
@@ -106,7 +106,7 @@ def test_series_above_the_limit_share_one_and_are_reported_once(
 
     assert values_of(registry)["orders"] == {("0",): 1, ("1",): 1, ("2",): 1, ("overflow",): 7}
     assert len(caplog.records) == 1
-    assert "'orders' has 3 series, which is the limit" in caplog.text
+    assert "'orders' has reached the limit of 3 series" in caplog.text
 
 
 def test_threads_lose_no_increment() -> None:

@@ -227,7 +227,7 @@ async def explain(
 
 def _show_denials(report: Any, _: Arguments) -> Output:
     columns = "count last resource account source enforced why"
-    yield TextTable(report["refusals"], columns, last=time_cell("last"))
+    yield TextTable(report["denials"], columns, last=time_cell("last"))
     yield from missing_notice(report["missing"])
 
 
@@ -244,9 +244,9 @@ async def denials(node: Node, *, timeout: float) -> FoundRefusals:
         except ConflictError:
             return False  # The account was deleted.
 
-    report = await node.monitor.refusals(timeout=timeout / 2)
-    current = [each for each in report.refusals if each.enforced or is_still_denied(each)]
-    return replace(report, refusals=current)
+    report = await node.monitor.denials(timeout=timeout / 2)
+    current = [each for each in report.denials if each.enforced or is_still_denied(each)]
+    return replace(report, denials=current)
 
 
 @operation(
