@@ -27,7 +27,7 @@ from microos._cli.secrets import read_secret
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
 from microos.log._file import DAY, RotatingLogFile
-from microos.log._formats import NODE, ConsoleFormatter, EcsFormatter
+from microos.log._formats import NODE_LOGGER, ConsoleFormatter, EcsFormatter
 from microos.log._output import LogOutput, StandardStream, install, log_node_event, uninstall
 from microos.settings import _PRESETS, Settings
 
@@ -93,7 +93,7 @@ def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> Lo
         outputs.append(LogOutput(EcsFormatter(fields), RotatingLogFile(path, LOG_FILE_SIZE, DAY)))
     # Database drivers log every request at the level `info`.
     install(outputs, logging.WARNING)
-    logging.getLogger(NODE).setLevel(logging.INFO)
+    logging.getLogger(NODE_LOGGER).setLevel(logging.INFO)
     return outputs[0]
 
 

@@ -16,7 +16,7 @@ import os
 import sys
 from typing import TextIO
 
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -42,7 +42,7 @@ def report_error(program: str, error: MicroosError) -> int:
     """Print an error on one line, or one line per wrong setting; return the exit code."""
     lines = error.errors if isinstance(error, SettingsError) else [" ".join(str(error).split())]
     for line in lines:
-        _print_error(f"{program}: {shown(line)}\n")
+        _print_error(f"{program}: {escape_for_terminal(line)}\n")
     return next((code for kind, code in CODES if isinstance(error, kind)), 1)
 
 

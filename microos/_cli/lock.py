@@ -23,7 +23,7 @@ from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, Seconds, click, without_defaults
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import LeaseLostError, MicroosError
 
 TERMINATE_TIMEOUT = 5.0
@@ -77,7 +77,10 @@ def _show_wait(client: ControlClient, name: str) -> None:
         if owner["namespace"] == completion.LEADERS:
             since = local_time(owner["since"])
             others = f"; {owner['waiters']} others wait" if owner["waiters"] else ""
-            click.echo(f"waiting: {shown(owner['node'])} has led since {since}{others}", err=True)
+            click.echo(
+                f"waiting: {escape_for_terminal(owner['node'])} has led since {since}{others}",
+                err=True,
+            )
 
 
 def hold(

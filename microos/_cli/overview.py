@@ -5,7 +5,7 @@ from __future__ import annotations
 from microos._cli.derived import custom
 from microos._cli.exits import UNAVAILABLE
 from microos._cli.target import CommandTarget, click, print_json
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import UnauthorizedError, UnavailableError
 
 PROBLEMS = 3
@@ -38,7 +38,7 @@ def overview(target: CommandTarget) -> int:
         if target.as_json:
             raise
         fact, _, _ = str(error).partition("; ")
-        click.echo(f"{shown(fact)}\n{START}")
+        click.echo(f"{escape_for_terminal(fact)}\n{START}")
         return UNAVAILABLE
     if target.as_json:
         found = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
@@ -50,7 +50,7 @@ def overview(target: CommandTarget) -> int:
     if services is not None:
         facts.append(f"{services} services" if services != 1 else "1 service")
     facts.append(f"leader {status['leader']}" if status["leader"] else "no leader")
-    click.echo(shown(f"cluster {target.cluster}: {', '.join(facts)}"))
+    click.echo(escape_for_terminal(f"cluster {target.cluster}: {', '.join(facts)}"))
     target.render("doctor", problems[:PROBLEMS])
     if len(problems) > PROBLEMS:
         click.echo(f"and {len(problems) - PROBLEMS} more: microos doctor")

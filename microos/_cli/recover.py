@@ -11,7 +11,7 @@ from pathlib import Path
 from stat import S_ISREG
 
 from microos._cli.exits import report_error
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import MicroosError, SettingsError
 
 PROGRAM = "microos-node recover"
@@ -84,7 +84,7 @@ def main(arguments: Sequence[str]) -> int:
     finally:
         _keep_owner(options.data_dir)
     for line in lines(found):
-        sys.stdout.write(f"{shown(line)}\n")
+        sys.stdout.write(f"{escape_for_terminal(line)}\n")
     return 0
 
 

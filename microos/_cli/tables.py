@@ -10,7 +10,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 
 WIDTH = 200
 """Width of a table that is not printed to a terminal [columns]."""
@@ -56,4 +56,4 @@ def _cell(value: object) -> str:
             text = str(value)
     # Names and labels come from other nodes. Their control characters could command the terminal,
     # and rich would read brackets as markup.
-    return shown(text).replace("[", "\\[")
+    return escape_for_terminal(text).replace("[", "\\[")

@@ -22,7 +22,7 @@ from microos._admin.registry import REQUIRED, operations
 from microos._base.types import DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
 from microos._security.keyring import Keyring, parse_keys
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import UnavailableError
 
 TIMEOUT = 5.0
@@ -118,9 +118,9 @@ def write(output: Output) -> None:
                     click.echo()
                 print_table([column.upper() for column in part.columns], part.rows)
             case StderrNotice(text):
-                click.echo(shown(text), err=True)
+                click.echo(escape_for_terminal(text), err=True)
             case str():
-                click.echo("\n".join(shown(line) for line in part.split("\n")))
+                click.echo("\n".join(escape_for_terminal(line) for line in part.split("\n")))
             case bytes():
                 click.echo(part)
         previous = part

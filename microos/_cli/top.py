@@ -25,7 +25,7 @@ from microos._admin.cluster_view import CallRates, TrafficSummary, rates_of
 from microos._cli.signals import signal_handlers
 from microos._cli.tables import WIDTH, LiveScreen
 from microos._cli.target import CommandTarget
-from microos._telemetry.log_record import shown
+from microos._telemetry.log_record import escape_for_terminal
 from microos.metrics._traffic import PERIODS, CallSeries, Reports
 
 REFRESH = 1.0
@@ -176,7 +176,7 @@ def _table(
         for column in columns
     ]
     # Names come from other nodes, so they may contain control characters.
-    names = [heading, *(shown(row["name"]).replace("\n", " ") for row in rows)]
+    names = [heading, *(escape_for_terminal(row["name"]).replace("\n", " ") for row in rows)]
     widths = [max(map(len, column)) + 2 for column in texts]
     while widths and width - sum(widths) < NAME_MIN:
         widths.pop()

@@ -12,7 +12,7 @@ from microos._telemetry.metric_registry import Family, Registry
 FACTOR = 8
 """The resolution of the recent durations, which keeps their quantiles within 4.4%."""
 
-NEW_MAX = 500
+BATCH_SIZE = 500
 """Durations are buffered and added to the histogram in batches of this size, which is faster."""
 
 Labels = tuple[str, ...]
@@ -46,7 +46,7 @@ class SpanDurations(Histogram):
         """
         new = self._new[name, error and error.partition(":")[0]]
         new.append(duration)
-        if len(new) >= NEW_MAX or len(self._new) >= NEW_MAX:
+        if len(new) >= BATCH_SIZE or len(self._new) >= BATCH_SIZE:
             self.settle()
 
     def settle(self) -> None:

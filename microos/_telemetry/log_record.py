@@ -31,23 +31,25 @@ class LogRecord(msgspec.Struct, frozen=True):
     """Values are limited to strings, numbers, booleans, None, and lists of those."""
 
     def __str__(self) -> str:
-        return " ".join([self.event, *(f"{key}={quoted(v)}" for key, v in self.fields.items())])
+        return " ".join(
+            [self.event, *(f"{key}={format_value(v)}" for key, v in self.fields.items())]
+        )
 
 
 def record(level: str, event: str, fields: dict[str, Any]) -> LogRecord:
     """Build a record, converting its fields to primitive values."""
-    return LogRecord(level, event, {key: _plain(value) for key, value in fields.items()})
+    return LogRecord(level, event, {key: _to_primitive(value) for key, value in fields.items()})
 
 
-def record_of(source: str, note: object) -> LogRecord | None:
+def record_of(source: str, event: object) -> LogRecord | None:
     """Return the log record for a diagnostic event, or None if its type isn't logged."""
-    logged_as = getattr(note, "_logged_as", None)
-    if logged_as is None or not isinstance(note, msgspec.Struct):
+    logged_as = getattr(event, "_logged_as", None)
+    if logged_as is None or not isinstance(event, msgspec.Struct):
         return None
     level, event = logged_as
     # If the application keeps nothing in memory, it loses nothing when all its workers restart.
-    level = level if getattr(note, "application_data", True) else "info"
-    return record(level, f"{source}.{event}", _fields(note))
+    level = level if getattr(event, "application_data", True) else "info"
+    return record(level, f"{source}.{event}", _fields(event))
 
 
 class DiagnosticConverter:
@@ -56,9 +58,9 @@ class DiagnosticConverter:
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
 
-    def record_of(self, source: str, note: object) -> LogRecord | None:
+    def record_of(self, source: str, event: object) -> LogRecord | None:
         """Return the log record for a diagnostic event, or None if its type isn't logged."""
-        found = record_of(source, note)
+        found = record_of(source, event)
         if found is None:
             return None
         fields = found.fields
@@ -67,19 +69,21 @@ class DiagnosticConverter:
             if len(self._names) < NAMES_MAX:
                 self._names[fields["node"]] = fields["name"]
             return found
-        return LogRecord(found.level, found.event, {k: self._named(v) for k, v in fields.items()})
+        return LogRecord(
+            found.level, found.event, {k: self._resolve_names(v) for k, v in fields.items()}
+        )
 
-    def _named(self, value: Any) -> Any:
+    def _resolve_names(self, value: Any) -> Any:
         if isinstance(value, list):
-            return [self._named(item) for item in value]
+            return [self._resolve_names(item) for item in value]
         return self._names.get(value, value) if isinstance(value, str) else value
 
 
-def _fields(note: msgspec.Struct) -> dict[str, Any]:
+def _fields(event: msgspec.Struct) -> dict[str, Any]:
     """Return an event's fields, flattening nested structs that don't define `__str__`."""
     fields: dict[str, Any] = {}
-    for name in note.__struct_fields__:
-        value = getattr(note, name)
+    for name in event.__struct_fields__:
+        value = getattr(event, name)
         if isinstance(value, msgspec.Struct) and type(value).__str__ is object.__str__:
             fields |= _fields(value)
         else:
@@ -88,7 +92,7 @@ def _fields(note: msgspec.Struct) -> dict[str, Any]:
     return fields
 
 
-def _plain(value: Any) -> Any:
+def _to_primitive(value: Any) -> Any:
     match value:
         case Enum():
             return value.name.lower()
@@ -97,12 +101,12 @@ def _plain(value: Any) -> Any:
         case bytes():
             return value.hex()
         case tuple() | list() | set() | frozenset():
-            return [_plain(item) for item in value]
+            return [_to_primitive(item) for item in value]
         case _:
             return str(value)
 
 
-def text_of(value: Any) -> str:
+def safe_str(value: Any) -> str:
     """Return `str(value)` as valid Unicode, or a placeholder if that raises."""
     try:
         text = str(value)
@@ -111,7 +115,7 @@ def text_of(value: Any) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def shown(text: str) -> str:
+def escape_for_terminal(text: str) -> str:
     """Escape control characters and indent continuation lines, to prevent log injection."""
     if text.isprintable():
         return text
@@ -121,7 +125,7 @@ def shown(text: str) -> str:
     )
 
 
-def quoted(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a value for a `name=value` pair. The result never contains a line break."""
     match value:
         case None:
@@ -131,10 +135,10 @@ def quoted(value: Any) -> str:
         case float():
             return f"{value:g}"
         case list():
-            items = [quoted(item) for item in value[:ITEMS_MAX]]
+            items = [format_value(item) for item in value[:ITEMS_MAX]]
             more = [f"+{len(value) - ITEMS_MAX}"] if len(value) > ITEMS_MAX else []
             return ",".join(items + more) or "-"
-    text = text_of(value)
+    text = safe_str(value)
     # Strings can come from other nodes, so quote any that could forge a log line or a field.
     plain = text.isprintable() and not any(c in ' "=' for c in text) and text
     return text if plain else msgspec.json.encode(text).decode()

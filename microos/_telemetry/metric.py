@@ -19,13 +19,13 @@ from typing import ClassVar, Generic, TypeVar
 
 from microos._base import limits
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 from microos._telemetry.metric_registry import NAME, Family, Registry, Sample, registry
 
 OVERFLOW = "overflow"
 """The value of every label in the catch-all series that takes over at the cardinality limit."""
 
-BEGAN = time.time_ns()
+START_TIME_NS = time.time_ns()
 """The start time of cumulative metrics, as Unix time in nanoseconds."""
 
 _logger = logging.getLogger("microos.metrics")
@@ -191,16 +191,16 @@ class Timer:
         1
     """
 
-    __slots__ = ("_began", "_series")
+    __slots__ = ("_started", "_series")
 
     def __init__(self, series: HistogramSeries) -> None:
         self._series = series
 
     def __enter__(self) -> None:
-        self._began = time.perf_counter()
+        self._started = time.perf_counter()
 
     def __exit__(self, *exception: object) -> None:
-        self._series.observe(time.perf_counter() - self._began)
+        self._series.observe(time.perf_counter() - self._started)
 
 
 S = TypeVar("S", CounterSeries, GaugeSeries, HistogramSeries)
@@ -305,15 +305,15 @@ class Metric(Generic[S]):
                 f"metric {self.name!r} has the labels {list(self.label_names)}, got "
                 f"{named or list(values)}; pass a value for each of them to labels()"
             )
-        texts = tuple(map(text_of, values))
+        label_values = tuple(map(safe_str, values))
         is_first_overflow = False
         with _lock:
-            series = self._series.get(texts)
+            series = self._series.get(label_values)
             if series is None:
                 if len(self._series) >= limits.SERIES_MAX:
-                    texts = (OVERFLOW,) * len(texts)
-                    is_first_overflow = texts not in self._series
-                series = self._series.setdefault(texts, self._new_series())
+                    label_values = (OVERFLOW,) * len(label_values)
+                    is_first_overflow = label_values not in self._series
+                series = self._series.setdefault(label_values, self._new_series())
         if is_first_overflow:
             _logger.warning(
                 "metric %r has reached the limit of %d series, so new ones are aggregated "

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 
 NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 """The syntax of metric names and label names."""
@@ -103,7 +103,7 @@ class Registry:
         for name in labels:
             if not NAME.fullmatch(name) or name == "le":
                 raise ValueError(f"{name!r} is not a valid label name; rename it")
-        self._labels = {name: text_of(value) for name, value in labels.items()}
+        self._labels = {name: safe_str(value) for name, value in labels.items()}
 
     def _labelled(self, family: Family) -> Family:
         """Return `family` with the constant labels added."""

@@ -28,14 +28,14 @@ class _GcPauses:
 
     def __init__(self) -> None:
         self.seconds = 0.0
-        self._began = 0.0
+        self._started = 0.0
 
     def __call__(self, phase: str, info: object) -> None:
         now = time.perf_counter()
         if phase == "start":
-            self._began = now
+            self._started = now
         else:
-            self.seconds += now - self._began
+            self.seconds += now - self._started
 
 
 _pauses = _GcPauses()
@@ -57,7 +57,7 @@ def memory() -> int:
 
 
 @cache
-def own_version() -> str:
+def microos_version() -> str:
     """Return the installed version of microos."""
     from importlib.metadata import version  # Deferred because the import takes 14 ms.
 
@@ -90,12 +90,12 @@ def _proc_families() -> Iterator[Family]:
     except OSError:
         return
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    threads, began, size = (int(fields[number - 3]) for number in (20, 22, 23))
+    threads, started, size = (int(fields[number - 3]) for number in (20, 22, 23))
     for name, help, value in (
         ("process_open_fds", "Number of open file descriptors.", open_files),
         ("process_max_fds", "Maximum number of open file descriptors.", files_max),
         ("process_resident_memory_bytes", "Resident memory size, in bytes.", memory()),
-        ("process_start_time_seconds", "Start time, as Unix time.", booted + began / _TICKS),
+        ("process_start_time_seconds", "Start time, as Unix time.", booted + started / _TICKS),
         ("process_threads", "Number of threads.", threads),
         ("process_virtual_memory_bytes", "Virtual memory size, in bytes.", size),
     ):

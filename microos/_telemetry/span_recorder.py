@@ -33,20 +33,20 @@ import msgspec
 from microos._base import limits
 from microos._base.exceptions import unwrap_group
 from microos._base.types import RandomSource
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.trace_context import (
-    NOTHING,
+    EMPTY,
     SAMPLED,
     RemoteParent,
-    header_of,
-    parent_of,
-    passed_on,
+    extract_parent,
+    format_traceparent,
+    propagated_headers,
 )
 from microos.errors import RejectedError
 from microos.settings import TraceSettings
 
-PLAIN = {int, float, bool, type(None)}
+PRIMITIVE_TYPES = {int, float, bool, type(None)}
 """Field types that are stored without conversion."""
 
 SAMPLE_RANGE = 1 << 56
@@ -55,10 +55,10 @@ SAMPLE_RANGE = 1 << 56
 CANCELLED = "cancelled"
 """The `error` of a span that was cancelled."""
 
-OWN = "own"
+INTERNAL = "own"
 """The span kind for a node's internal work, which isn't part of any request."""
 
-NO_REQUEST = {OWN, "commit"}
+NO_REQUEST = {INTERNAL, "commit"}
 """Span kinds that never cause a trace to be stored. A node also commits changes of its own."""
 
 SERVER = "server"
@@ -67,10 +67,10 @@ SERVER = "server"
 BURST = 10
 """The burst size of the token bucket that limits retained traces to `trace.rate` per second."""
 
-BLOCK = 50
+BLOCK_SIZE = 50
 """Spans are buffered and evicted in blocks of this size, each indexed by trace ID."""
 
-ATTEMPTS = 256
+IDS_PER_SPAN = 256
 """The number of IDs reserved per span: one for itself, and the rest for a call's attempts."""
 
 _caller = Struct(">16sQB")
@@ -98,7 +98,7 @@ class CallAttempt(msgspec.Struct, frozen=True, gc=False):
 
     id: int
     node: str
-    began: float
+    started: float
     duration: float
     error: str
 
@@ -131,7 +131,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     _fields: Mapping[str, Any]
     _durations: DurationSink | None
     _id: int
-    _began: float
+    _started: float
     duration: float = 0.0
     """The duration in seconds, or 0 while the span is open."""
     error: str = ""
@@ -149,7 +149,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Set a field. Anything but a number, a boolean or None is converted to a string."""
-        self._fields = {**self._fields, text_of(name): plain(value)}
+        self._fields = {**self._fields, safe_str(name): to_field_value(value)}
 
     def event(self, text: str) -> None:
         """Add an event to the span, timestamped with the current time.
@@ -161,7 +161,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         """
         if len(self._events) < limits.SPAN_EVENTS_MAX:
             now = self._trace.recorder.now() + self._trace.ahead
-            self._events = (*self._events, SpanEvent(now, text_of(text)[: limits.SPAN_TEXT_MAX]))
+            self._events = (*self._events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
         """Store this trace even if it isn't slow, failed or sampled. `trace.rate` still applies."""
@@ -181,25 +181,25 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             took: The duration in seconds.
             error: The result of `_describe`, or an empty string on success.
         """
-        began = max(self._began, self._trace.recorder.now() - took)
-        self._attempts += (CallAttempt(self._id + number, node, began, took, error),)
+        started = max(self._started, self._trace.recorder.now() - took)
+        self._attempts += (CallAttempt(self._id + number, node, started, took, error),)
 
     def _end(self, error: BaseException | None = None) -> None:
         """End the span. Only call this directly if the span isn't used as a context manager."""
         trace = self._trace
         recorder = trace.recorder
-        took = self.duration = recorder.now() - self._began
+        took = self.duration = recorder.now() - self._started
         if error is not None:
             self.error = self._describe(error)
         recorder.new.append(self)
-        if len(recorder.new) >= BLOCK:
+        if len(recorder.new) >= BLOCK_SIZE:
             recorder.complete_block()
         if self._parent == trace.parent:
             # Don't keep the headers alive for as long as the buffered span.
-            trace.passed_on = NOTHING
-            is_worth_it = trace.is_kept or took >= recorder.slow
-            if (is_worth_it or trace.is_sampled) and self._kind not in NO_REQUEST:
-                recorder.keep(trace.id, is_sample=not is_worth_it)
+            trace.passed_on = EMPTY
+            is_notable = trace.is_kept or took >= recorder.slow
+            if (is_notable or trace.is_sampled) and self._kind not in NO_REQUEST:
+                recorder.keep(trace.id, is_sample=not is_notable)
         if self._durations is not None:
             self._durations.add(self.name, self.error, took)
 
@@ -210,7 +210,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             return CANCELLED  # This includes KeyboardInterrupt and SystemExit.
         if not isinstance(error, RejectedError):  # A rejection is the caller's fault.
             self._trace.is_kept = True
-        return f"{type(error).__name__}: {text_of(error)}"[: limits.SPAN_TEXT_MAX]
+        return f"{type(error).__name__}: {safe_str(error)}"[: limits.SPAN_TEXT_MAX]
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
@@ -258,7 +258,7 @@ class SpanRecorder:
         self._wall = wall
         self.synchronize()
         self._random = random
-        self._ids = count(random.getrandbits(54) * ATTEMPTS, ATTEMPTS)
+        self._ids = count(random.getrandbits(54) * IDS_PER_SPAN, IDS_PER_SPAN)
         """Generates span IDs. They only have to be unique within a trace, so a counter will do."""
         self._sampled_below = int(settings.sample * SAMPLE_RANGE)
         self.slow = settings.slow
@@ -268,7 +268,7 @@ class SpanRecorder:
         """The node's first service, to which all spans except those of handlers are attributed."""
         self.new: list[OpenSpan] = []
         """The block that finished spans are currently appended to."""
-        self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK - 1)
+        self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
         """The completed blocks, oldest first."""
         self.kept: dict[str, list[Span]] = {}
         """Retained traces and their spans so far, until `trace/_traces.py` takes them."""
@@ -287,7 +287,7 @@ class SpanRecorder:
         self,
         kind: str,
         name: str,
-        fields: Mapping[str, Any] = NOTHING,
+        fields: Mapping[str, Any] = EMPTY,
         durations: DurationSink | None = None,
     ) -> OpenSpan:
         """Start a child of the current span, or a new trace if there is no current span."""
@@ -306,7 +306,7 @@ class SpanRecorder:
         kind: str,
         name: str,
         parent: RemoteParent | None,
-        fields: Mapping[str, Any] = NOTHING,
+        fields: Mapping[str, Any] = EMPTY,
         durations: DurationSink | None = None,
     ) -> OpenSpan:
         """Start a span for an incoming request, in a new trace if it has no parent."""
@@ -320,7 +320,7 @@ class SpanRecorder:
             number = self._random.getrandbits(128)
             is_sampled = number % SAMPLE_RANGE < self._sampled_below
             id = number.to_bytes(16, "big")
-            return LocalTrace(self, id, 0, is_sampled, NOTHING, self.ahead)
+            return LocalTrace(self, id, 0, is_sampled, EMPTY, self.ahead)
         id, is_sampled = parent.trace, parent.is_sampled
         return LocalTrace(self, id, parent.span, is_sampled, parent.passed_on, self.ahead)
 
@@ -337,10 +337,10 @@ class SpanRecorder:
             return self.received("handler", name, None, durations=durations)
         id, parent, flags = _caller.unpack(caller)
         now = self.now()
-        others = passed_on(metadata) if metadata else NOTHING
+        others = propagated_headers(metadata) if metadata else EMPTY
         trace = LocalTrace(self, id, parent, bool(flags & SAMPLED), others, self.ahead)
         number = next(self._ids)
-        return OpenSpan(trace, parent, "handler", name, NOTHING, durations, number, now)
+        return OpenSpan(trace, parent, "handler", name, EMPTY, durations, number, now)
 
     def complete_block(self) -> None:
         """Start a new block of spans, evicting the oldest block if the buffer is full."""
@@ -434,7 +434,13 @@ class SpanRecorder:
             service = span.name.rpartition(".")[0]
 
         def span_of(
-            id: int, parent: int, kind: str, began: float, duration: float, error: str, **more: Any
+            id: int,
+            parent: int,
+            kind: str,
+            started: float,
+            duration: float,
+            error: str,
+            **more: Any,
         ) -> Span:
             return Span(
                 trace=trace.id.hex(),
@@ -443,7 +449,7 @@ class SpanRecorder:
                 name=span.name,
                 node=self.node,
                 service=service,
-                time=began + trace.ahead,
+                time=started + trace.ahead,
                 duration=duration,
                 parent=f"{parent:016x}" if parent else "",
                 error=error,
@@ -454,17 +460,17 @@ class SpanRecorder:
             span._id,
             span._parent,
             span._kind,
-            span._began,
+            span._started,
             span.duration,
             span.error,
             fields=dict(span._fields),
             events=list(span._events),
         )
-        only = CallAttempt(span._id + 1, span._node, span._began, span.duration, "")
+        only = CallAttempt(span._id + 1, span._node, span._started, span.duration, "")
         for each in (*([only] if span._node else []), *span._attempts):
             fields = {"node": each.node}
             yield span_of(
-                each.id, span._id, "attempt", each.began, each.duration, each.error, fields=fields
+                each.id, span._id, "attempt", each.started, each.duration, each.error, fields=fields
             )
 
 
@@ -516,8 +522,10 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
         >>> with microos.span("checkout", order="o-1") as span:
         ...     span.event("paid")
     """
-    found = {text_of(key): plain(value) for key, value in fields.items()} if fields else NOTHING
-    name = text_of(name)[: limits.SPAN_NAME_LENGTH]
+    found = (
+        {safe_str(key): to_field_value(value) for key, value in fields.items()} if fields else EMPTY
+    )
+    name = safe_str(name)[: limits.SPAN_NAME_LENGTH]
     outer = _current.get()
     if outer is not None:
         recorder = outer._trace.recorder
@@ -525,23 +533,23 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
         recorder = recorders[0] if recorders else _without_node
     if parent is not None:
         lowered = {key.lower(): value for key, value in parent.items()}
-        return recorder.received("span", name, parent_of(lowered), found)
+        return recorder.received("span", name, extract_parent(lowered), found)
     return recorder.span("span", name, found)
 
 
 @contextmanager
-def own_work() -> Iterator[None]:
+def internal_work() -> Iterator[None]:
     """Hide the spans created in a block from trace searches.
 
     The web console polls continuously, and its requests would crowd out the application's.
     """
     outer = _current.get()
     if outer is not None:  # The application traces its HTTP requests.
-        outer._kind = OWN
+        outer._kind = INTERNAL
         yield
         return
     recorder = recorders[0] if recorders else _without_node
-    with recorder.span(OWN, "read"):
+    with recorder.span(INTERNAL, "read"):
         yield
 
 
@@ -570,12 +578,12 @@ def headers() -> dict[str, str]:
     if current is None:
         return {}
     trace = current._trace
-    text = header_of(trace.id, current._id, is_sampled=trace.is_sampled)
+    text = format_traceparent(trace.id, current._id, is_sampled=trace.is_sampled)
     return {"traceparent": text, **trace.passed_on}
 
 
-def plain(value: Any) -> Any:
+def to_field_value(value: Any) -> Any:
     """Convert a field value to an immutable type that every export format supports."""
-    if type(value) in PLAIN and not (type(value) is int and abs(value) >= 1 << 63):
+    if type(value) in PRIMITIVE_TYPES and not (type(value) is int and abs(value) >= 1 << 63):
         return value
-    return text_of(value)[: limits.SPAN_TEXT_MAX]
+    return safe_str(value)[: limits.SPAN_TEXT_MAX]

@@ -31,7 +31,7 @@ ENTRY = (
 )
 B3_IDS = r"([0-9a-f]{16}|[0-9a-f]{32})-([0-9a-f]{16})"
 
-NOTHING: Mapping[str, str] = {}
+EMPTY: Mapping[str, str] = {}
 
 
 class RemoteParent(msgspec.Struct, frozen=True):
@@ -41,11 +41,11 @@ class RemoteParent(msgspec.Struct, frozen=True):
     """The trace ID."""
     span: int
     is_sampled: bool
-    passed_on: Mapping[str, str] = NOTHING
+    passed_on: Mapping[str, str] = EMPTY
     """Headers to propagate downstream."""
 
 
-def parent_of(headers: Mapping[str, str]) -> RemoteParent | None:
+def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     """Extract the parent span from request headers, or return None if they have no valid one.
 
     Args:
@@ -61,10 +61,12 @@ def parent_of(headers: Mapping[str, str]) -> RemoteParent | None:
     if version == "ff" or (version == "00" and rest) or not int(trace, 16) or not int(span, 16):
         return None
     is_sampled = bool(int(flags, 16) & SAMPLED)
-    return RemoteParent(bytes.fromhex(trace), int(span, 16), is_sampled, passed_on(headers))
+    return RemoteParent(
+        bytes.fromhex(trace), int(span, 16), is_sampled, propagated_headers(headers)
+    )
 
 
-def passed_on(headers: Mapping[str, str]) -> Mapping[str, str]:
+def propagated_headers(headers: Mapping[str, str]) -> Mapping[str, str]:
     """Return the `tracestate` and `baggage` headers to propagate downstream."""
     found = {
         "tracestate": _valid_state(headers.get("tracestate", "")),
@@ -72,7 +74,7 @@ def passed_on(headers: Mapping[str, str]) -> Mapping[str, str]:
     }
     size = sum(len(text.encode("utf-8", "replace")) for text in found.values())
     if size > limits.TRACE_HEADERS_MAX:
-        return NOTHING
+        return EMPTY
     return {name: text for name, text in found.items() if text.isprintable() and text}
 
 
@@ -98,6 +100,6 @@ def _b3_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     )
 
 
-def header_of(trace: bytes, span: int, *, is_sampled: bool) -> str:
+def format_traceparent(trace: bytes, span: int, *, is_sampled: bool) -> str:
     """Format the `traceparent` header for an outgoing request."""
     return f"00-{trace.hex()}-{span:016x}-{'01' if is_sampled else '00'}"

@@ -25,7 +25,7 @@ import msgspec
 
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 from microos.config._config import Config
 from microos.config._value import Value
 from microos.db._backend import FieldKind, StoredRow, open_backend
@@ -161,7 +161,7 @@ class ServedDatabase:
                 raise
             if kind is UncertainError and not writes:
                 kind = UnavailableError
-            text = f"database {self.name!r}: {self._without_secrets(text_of(error))}"
+            text = f"database {self.name!r}: {self._without_secrets(safe_str(error))}"
             if issubclass(kind, UnavailableError | UncertainError):
                 text = f"{text}; check the database and its URL"
                 raise kind(text, reason="connection_lost") from error

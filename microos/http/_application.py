@@ -44,7 +44,7 @@ from microos._base.limits import MIB
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
 from microos._telemetry.metric_registry import registry
-from microos._telemetry.span_recorder import own_work
+from microos._telemetry.span_recorder import internal_work
 from microos.auth._secrets import network_of
 from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError
 from microos.http import _oauth as oauth
@@ -67,7 +67,7 @@ from microos.http._responses import (
     error_response,
     json_response,
 )
-from microos.metrics._prometheus import accepted_type, text_of
+from microos.metrics._prometheus import accepted_type, render_metrics
 
 T = TypeVar("T")
 
@@ -125,7 +125,7 @@ def create_app(node: Any = None) -> Starlette:
 
     def metrics(request: Request) -> Response:
         content_type = accepted_type(request.headers.get("accept", ""))
-        return Response(text_of(registry.collect(), content_type), media_type=content_type)
+        return Response(render_metrics(registry.collect(), content_type), media_type=content_type)
 
     console = Console()
 
@@ -278,7 +278,7 @@ class GuardMiddleware:
         # Names may contain a slash, so the routes see the path before `%2F` is decoded.
         root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
         scope["path"] = root + raw[len(quote(root)) :]
-        with own_work() if scope.get("method") == "GET" else nullcontext():
+        with internal_work() if scope.get("method") == "GET" else nullcontext():
             await self._app(scope, receive, send)
 
 

@@ -39,7 +39,7 @@ from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, 
 from microos._admin.operations.event import NewEvent
 from microos._admin.output import to_jsonable
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
-from microos._telemetry.trace_context import header_of
+from microos._telemetry.trace_context import format_traceparent
 from microos.event._record import Event, media_type
 from microos.event._topic import check_publishable
 
@@ -198,7 +198,7 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
         found |= {"subject": event.key, "partitionkey": event.key}
     if event.span:
         trace, id = bytes.fromhex(event.trace), int(event.span, 16)
-        found["traceparent"] = header_of(trace, id, is_sampled=False)
+        found["traceparent"] = format_traceparent(trace, id, is_sampled=False)
     # CloudEvents is stricter than metadata, such as that of dead letters.
     for name, text in event.metadata.items():
         name = _other.sub("", name.lower())

@@ -19,11 +19,11 @@ import msgspec
 
 from microos._base import limits
 from microos._telemetry.identity import identity
-from microos._telemetry.log_record import LogRecord, shown, text_of
+from microos._telemetry.log_record import LogRecord, escape_for_terminal, safe_str
 from microos._telemetry.span_recorder import current_span
-from microos.log._logger import StructuredMessage, inserted, level_number
+from microos.log._logger import StructuredMessage, format_message, level_number
 
-NODE = "microos"
+NODE_LOGGER = "microos"
 """The name of the logger that nodes use."""
 
 TEXT_MAX = 1024
@@ -35,7 +35,7 @@ COLORS = {"debug": "2", "warning": "33", "error": "31", "critical": "1;31"}
 IMMUTABLE = {str, int, float, bool, type(None)}
 """Field types that can be queued without copying."""
 
-PLAIN = {float, bool, type(None)}
+JSON_TYPES = {float, bool, type(None)}
 """Field types that can always be serialized as JSON."""
 
 
@@ -45,7 +45,7 @@ SPAN = "microos_span"
 IDENTITY = "microos_identity"
 """The record attribute that holds a snapshot of `identity`, so that all outputs agree on it."""
 
-USUAL = {
+STANDARD_ATTRIBUTES = {
     *vars(logging.makeLogRecord({})),
     "message",
     "asctime",
@@ -70,7 +70,7 @@ def ids_of(record: logging.LogRecord) -> tuple[str, str]:
     return (found[0].hex(), f"{found[1]:016x}") if found else ("", "")
 
 
-def event_of(record: logging.LogRecord) -> StructuredMessage:
+def message_of(record: logging.LogRecord) -> StructuredMessage:
     """Return a record's message and fields."""
     message: Any = record.msg
     if isinstance(message, StructuredMessage):
@@ -78,9 +78,9 @@ def event_of(record: logging.LogRecord) -> StructuredMessage:
     if isinstance(message, dict):  # structlog, with `wrap_for_formatter` as its last processor.
         fields = {str(key): value for key, value in message.items()}
         return StructuredMessage(str(fields.pop("event", "")), fields)
-    extra = {key: value for key, value in vars(record).items() if key not in USUAL}
+    extra = {key: value for key, value in vars(record).items() if key not in STANDARD_ATTRIBUTES}
     return StructuredMessage(
-        inserted(message, record.args) if record.args else text_of(message), extra
+        format_message(message, record.args) if record.args else safe_str(message), extra
     )
 
 
@@ -89,12 +89,12 @@ def record_of_node(found: LogRecord) -> logging.LogRecord:
     fields = dict(found.fields)
     traceback = fields.pop("traceback", None)
     message: Any = StructuredMessage(found.event, fields)
-    record = logging.LogRecord(NODE, level_number(found.level), "", 0, message, (), None)
+    record = logging.LogRecord(NODE_LOGGER, level_number(found.level), "", 0, message, (), None)
     record.stack_info = traceback and traceback.rstrip()
     return record
 
 
-def immutable(record: logging.LogRecord) -> logging.LogRecord:
+def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
     """Snapshot a record, so that the application can't mutate its values while it is queued."""
     message: Any = record.msg
     if type(message) is StructuredMessage:
@@ -103,21 +103,21 @@ def immutable(record: logging.LogRecord) -> logging.LogRecord:
                 break
         else:
             return record
-    event = event_of(record)
-    fields = {key: _frozen(value) for key, value in event.fields.items()}
+    event = message_of(record)
+    fields = {key: _snapshot_value(value) for key, value in event.fields.items()}
     # The `copy` module doesn't work during interpreter shutdown.
     copied = object.__new__(logging.LogRecord)
     copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
 
 
-def _frozen(value: Any) -> Any:
+def _snapshot_value(value: Any) -> Any:
     if type(value) in IMMUTABLE:
         return value
     try:
         return msgspec.to_builtins(value)
     except Exception:  # User-defined types can raise anything.
-        return text_of(value)
+        return safe_str(value)
 
 
 class ConsoleFormatter(logging.Formatter):
@@ -143,7 +143,9 @@ class ConsoleFormatter(logging.Formatter):
         level = record.levelname.lower()
         color = COLORS.get(level) if self._has_colors else None
         padded = f"{level:<7}" if color is None else f"\x1b[{color}m{level:<7}\x1b[0m"
-        text = shown("\n".join([f"{record.name}: {event_of(record)}", *traces_of(record)]))
+        text = escape_for_terminal(
+            "\n".join([f"{record.name}: {message_of(record)}", *tracebacks_of(record)])
+        )
         return f"{clock} {padded} {text}"
 
 
@@ -156,14 +158,14 @@ class EcsFormatter(logging.Formatter):
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
         super().__init__()
-        self._fields = {"ecs.version": "1.6.0", **{k: _plain(v) for k, v in fields.items()}}
+        self._fields = {"ecs.version": "1.6.0", **{k: _to_label(v) for k, v in fields.items()}}
         self._second = 0
         self._time = ""
         """The formatted timestamp of `_second`, cached between records."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as ECS JSON."""
-        event = event_of(record)
+        event = message_of(record)
         second = int(record.created)
         if second != self._second:
             self._second = second
@@ -171,7 +173,7 @@ class EcsFormatter(logging.Formatter):
         line: dict[str, Any] = {
             "@timestamp": f"{self._time}.{int(record.msecs):03}Z",
             "log.level": record.levelname.lower(),
-            "message": event.text if event.text.isascii() else text_of(event.text),
+            "message": event.text if event.text.isascii() else safe_str(event.text),
             **getattr(record, IDENTITY, identity),
             **self._fields,
             "process.pid": record.process,
@@ -189,21 +191,21 @@ class EcsFormatter(logging.Formatter):
         for key, value in event.fields.items():
             name = f"labels.{key}"
             if not name.isascii():
-                name = text_of(name)
-            line[name] = value if type(value) in PLAIN else _plain(value)
+                name = safe_str(name)
+            line[name] = value if type(value) in JSON_TYPES else _to_label(value)
         if record.exc_info and record.exc_info[0] is not None:
             line["error.type"] = record.exc_info[0].__name__
-            line["error.message"] = text_of(record.exc_info[1])
-        traces = traces_of(record)
+            line["error.message"] = safe_str(record.exc_info[1])
+        traces = tracebacks_of(record)
         if traces:
-            line["error.stack_trace"] = text_of("\n".join(traces))
-        return _encoded(line)
+            line["error.stack_trace"] = safe_str("\n".join(traces))
+        return _encode_line(line)
 
 
 _formatter = logging.Formatter()
 
 
-def traces_of(record: logging.LogRecord) -> list[str]:
+def tracebacks_of(record: logging.LogRecord) -> list[str]:
     """Return a record's formatted traceback and stack, if it has them."""
     traces = []
     if record.exc_info and record.exc_info[0] is not None:
@@ -213,7 +215,7 @@ def traces_of(record: logging.LogRecord) -> list[str]:
     return traces
 
 
-def _encoded(line: dict[str, Any]) -> str:
+def _encode_line(line: dict[str, Any]) -> str:
     text = msgspec.json.encode(line).decode()
     while len(text) > limits.LOG_LINE_MAX:
         longest = max(line, key=lambda key: len(line[key]) if isinstance(line[key], str) else 0)
@@ -225,15 +227,15 @@ def _encoded(line: dict[str, Any]) -> str:
     return text
 
 
-def _plain(value: Any) -> Any:
+def _to_label(value: Any) -> Any:
     """Convert a value to an ECS label (a string, number or boolean), without ever raising."""
     if type(value) is str and value.isascii():
         return value
     if isinstance(value, int):
         return value if -(1 << 63) <= value < 1 << 64 else str(value)
     if isinstance(value, str):
-        return text_of(value)
+        return safe_str(value)
     try:
         return msgspec.json.encode(value).decode()
     except Exception:  # User-defined types can raise anything.
-        return text_of(value)[:TEXT_MAX]
+        return safe_str(value)[:TEXT_MAX]

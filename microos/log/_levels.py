@@ -30,7 +30,7 @@ Rules = dict[str, LevelRule]
 """Overrides, keyed by logger name."""
 
 
-_replaced: dict[str, int] = {}
+_original_levels: dict[str, int] = {}
 """The original levels of the overridden loggers, keyed by logger name."""
 
 _running: list[LevelOverrides] = []
@@ -79,11 +79,11 @@ class LevelOverrides:
 
 def _apply(levels: Mapping[str, str]) -> None:
     """Apply `levels`, and restore the original level of loggers that are no longer overridden."""
-    for name in _replaced.keys() - levels.keys():
-        logging.getLogger(name).setLevel(_replaced.pop(name))
+    for name in _original_levels.keys() - levels.keys():
+        logging.getLogger(name).setLevel(_original_levels.pop(name))
     for name, level in levels.items():
         logger = logging.getLogger(name)
-        _replaced.setdefault(name, logger.level)
+        _original_levels.setdefault(name, logger.level)
         logger.setLevel(level.upper())
 
 

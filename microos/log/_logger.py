@@ -27,7 +27,7 @@ from time import monotonic, time
 from types import FrameType, TracebackType
 from typing import Any, NoReturn
 
-from microos._telemetry.log_record import quoted, text_of
+from microos._telemetry.log_record import format_value, safe_str
 
 ExceptionInfo = (
     tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
@@ -39,7 +39,7 @@ RATE = 100.0
 BURST = 200
 """The number of messages that a call site may log in a burst."""
 
-PLACES_MAX = 10_000
+CALL_SITES_MAX = 10_000
 """The number of call sites to track. Only generated code has more."""
 
 EXIT_TIMEOUT = 3.0
@@ -62,7 +62,7 @@ class StructuredMessage:
 
     def __str__(self) -> str:
         fields = (
-            f"{quoted(key)}={value if isinstance(value, float) else quoted(value)}"
+            f"{format_value(key)}={value if isinstance(value, float) else format_value(value)}"
             for key, value in self.fields.items()
         )
         return " ".join([self.text, *fields])
@@ -76,12 +76,12 @@ def level_number(level: str) -> int:
     return number
 
 
-def inserted(text: object, arguments: Any) -> str:
+def format_message(text: object, arguments: Any) -> str:
     """Return `text % arguments`, or a description of the problem if formatting fails."""
     try:
         return f"{str(text) % arguments}"
     except Exception as error:
-        return f"{text_of(text)} with {text_of(arguments)}: {text_of(error)}"
+        return f"{safe_str(text)} with {safe_str(arguments)}: {safe_str(error)}"
 
 
 class CallSite:
@@ -101,7 +101,7 @@ class CallSite:
         """The number of messages dropped since the last one that was logged."""
 
 
-_places: dict[tuple[str, int], CallSite] = {}
+_call_sites: dict[tuple[str, int], CallSite] = {}
 """Call sites, keyed by file name and line number."""
 
 _interval = 1.0 / RATE
@@ -113,24 +113,24 @@ def set_rate(rate: float) -> None:
     _interval = 1.0 / rate
 
 
-def _place_of(frame: FrameType) -> CallSite | None:
+def _admit_call_site(frame: FrameType) -> CallSite | None:
     """Return the call site for `frame`, or None if it has exceeded its rate limit."""
     key = frame.f_code.co_filename, frame.f_lineno
-    place = _places.get(key)
-    if place is None:
-        if len(_places) >= PLACES_MAX:
-            _places.clear()
-        place = _places[key] = CallSite(frame)
+    call_site = _call_sites.get(key)
+    if call_site is None:
+        if len(_call_sites) >= CALL_SITES_MAX:
+            _call_sites.clear()
+        call_site = _call_sites[key] = CallSite(frame)
     now = monotonic()
     # This is the generic cell rate algorithm, which represents a token bucket by the time at which
     # it is full. The half token allows for rounding errors.
-    if place.full_at < now:
-        place.full_at = now
-    elif place.full_at > now + (BURST - 0.5) * _interval:
-        place.suppressed += 1
+    if call_site.full_at < now:
+        call_site.full_at = now
+    elif call_site.full_at > now + (BURST - 0.5) * _interval:
+        call_site.suppressed += 1
         return None
-    place.full_at += _interval
-    return place
+    call_site.full_at += _interval
+    return call_site
 
 
 class FastLogRecord(logging.LogRecord):
@@ -140,7 +140,7 @@ class FastLogRecord(logging.LogRecord):
         self,
         name: str,
         level: int,
-        place: CallSite,
+        call_site: CallSite,
         event: StructuredMessage,
         error: ExceptionInfo | None,
     ) -> None:
@@ -150,16 +150,16 @@ class FastLogRecord(logging.LogRecord):
         self.args = ()
         self.levelno = level
         self.levelname = logging.getLevelName(level)
-        self.pathname = place.path
-        self.filename = place.file
-        self.module = place.module
-        self.lineno = place.line
-        self.funcName = place.function
+        self.pathname = call_site.path
+        self.filename = call_site.file
+        self.module = call_site.module
+        self.lineno = call_site.line
+        self.funcName = call_site.function
         self.exc_info = error
         self.exc_text = self.stack_info = None
         self.created = now
         self.msecs = float(int(now * 1000) % 1000)
-        self.relativeCreated = (now - _began) * 1000
+        self.relativeCreated = (now - _started) * 1000
         self.thread = get_ident()
         self.threadName = current_thread().name
         processes = sys.modules.get("multiprocessing")
@@ -168,7 +168,7 @@ class FastLogRecord(logging.LogRecord):
         self.taskName = None
 
 
-_began = time()
+_started = time()
 _process = os.getpid()
 """The cached process ID. The system call would account for a tenth of the cost of logging."""
 
@@ -292,7 +292,7 @@ class Logger:
         try:
             if self._logger.isEnabledFor(logging.CRITICAL):
                 self._write(logging.CRITICAL, text, arguments, fields)
-            ending = Thread(target=_write_outputs, name="microos-log-end", daemon=True)
+            ending = Thread(target=_flush_outputs, name="microos-log-end", daemon=True)
             ending.start()
             ending.join(EXIT_TIMEOUT)
         finally:
@@ -301,20 +301,20 @@ class Logger:
     def _write(
         self, level: int, text: str, arguments: tuple[Any, ...], fields: dict[str, Any]
     ) -> None:
-        place = _place_of(sys._getframe(2))
-        if place is None:
+        call_site = _admit_call_site(sys._getframe(2))
+        if call_site is None:
             return
-        if place.suppressed:
-            fields["suppressed"], place.suppressed = place.suppressed, 0
+        if call_site.suppressed:
+            fields["suppressed"], call_site.suppressed = call_site.suppressed, 0
         error = fields.pop("exc_info", None)
         if isinstance(error, BaseException):
             error = (type(error), error, error.__traceback__)
         elif error and not isinstance(error, tuple):
             error = sys.exc_info()
         if arguments:
-            text = inserted(text, arguments)
+            text = format_message(text, arguments)
         elif type(text) is not str:  # For example, an exception.
-            text = text_of(text)
+            text = safe_str(text)
         inherited: dict[str, Any] = {}
         for block in _context.get():
             inherited |= block
@@ -322,13 +322,15 @@ class Logger:
         name, make = self._logger.name, logging.getLogRecordFactory()
         record: logging.LogRecord
         if make is logging.LogRecord:
-            record = FastLogRecord(name, level, place, event, error or None)
+            record = FastLogRecord(name, level, call_site, event, error or None)
         else:  # Libraries such as OpenTelemetry install a factory that adds attributes.
-            record = make(name, level, place.path, place.line, event, (), error, place.function)
+            record = make(
+                name, level, call_site.path, call_site.line, event, (), error, call_site.function
+            )
         self._logger.handle(record)
 
 
-def _write_outputs() -> None:
+def _flush_outputs() -> None:
     """Flush and close all `logging` handlers, then flush the standard streams."""
     logging.shutdown()
     # After `dictConfig`, `shutdown` skips the handlers that were created before it.

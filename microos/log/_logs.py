@@ -17,7 +17,7 @@ from microos.discovery._discovery import Discovery, nodes_serving
 from microos.errors import RejectedError
 from microos.log._levels import LevelOverrides
 from microos.log._logger import level_number
-from microos.log._recent import Line, LogQuery, newest, recent
+from microos.log._recent import Line, LogQuery, recent, take_newest
 
 LOGS = "microos.logs"
 """The internal endpoint that responds to a `LogQuery` with a list of `Line` objects."""
@@ -55,7 +55,7 @@ class Logs(Handle):
         self._name = name
         self._levels = LevelOverrides(config, kernel.runtime.clock)
         self._discovery = discovery
-        kernel.calls.serve(LOGS, self._answer)
+        kernel.calls.serve(LOGS, self._handle_request)
 
     async def read(
         self,
@@ -95,22 +95,22 @@ class Logs(Handle):
         # Run the query locally first, to validate it.
         recent.read(msgspec.convert(msgspec.to_builtins(query), LogQuery), self._name)
         nodes = nodes_serving(self._discovery, service)
-        asked = nodes
+        targets = nodes
         if node:
             members = self._kernel.members.all()
-            asked = {
+            targets = {
                 m.node_id for m in members if m.name == node and (not nodes or m.node_id in nodes)
             }
-        answers, missing = await call_all(
-            self._kernel, LOGS, encode(query), list[Line], timeout, nodes=asked
+        responses, missing = await call_all(
+            self._kernel, LOGS, encode(query), list[Line], timeout, nodes=targets
         )
         lines = [
             msgspec.structs.replace(line, node=name)
-            for name, found in answers.items()
+            for name, found in responses.items()
             for line in found
         ]
         lines.sort(key=lambda line: line.time, reverse=True)
-        return FoundLines(newest(lines, limit), missing)
+        return FoundLines(take_newest(lines, limit), missing)
 
     async def set_level(
         self, logger: str, level: str, *, seconds: float = inf, timeout: float = 5.0
@@ -135,7 +135,7 @@ class Logs(Handle):
             level_number(level)
         await self._levels.set(logger, level, seconds, timeout)
 
-    async def _answer(self, call: IncomingCall) -> bytes:
+    async def _handle_request(self, call: IncomingCall) -> bytes:
         try:
             return encode(recent.read(_decode_query(call.body), self._name))
         except ValueError as error:

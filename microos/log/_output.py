@@ -27,16 +27,16 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._telemetry.background_sender import BackgroundSender, drain, flush
 from microos._telemetry.identity import identity
-from microos._telemetry.log_record import LogRecord, text_of
+from microos._telemetry.log_record import LogRecord, safe_str
 from microos.log._file import DAY, RotatingLogFile
 from microos.log._formats import (
     IDENTITY,
-    NODE,
+    NODE_LOGGER,
     ConsoleFormatter,
     EcsFormatter,
     add_ids,
-    immutable,
     record_of_node,
+    snapshot_record,
 )
 from microos.log._logger import RATE, StructuredMessage, level_number, set_rate
 from microos.log._recent import recent
@@ -104,7 +104,7 @@ class LogOutput:
         try:
             line = self._formatter.format(record)
         except Exception as error:
-            notice = _warning("cannot format a log record", logger=record.name, why=text_of(error))
+            notice = _warning("cannot format a log record", logger=record.name, why=safe_str(error))
             line = self._formatter.format(notice)
         return f"{line}\n".encode("utf-8", "backslashreplace")
 
@@ -127,8 +127,8 @@ def _warning(message: str, **fields: Any) -> logging.LogRecord:
     return logging.LogRecord("microos.log", logging.WARNING, __file__, 0, event, (), None)
 
 
-def _remember(record: logging.LogRecord) -> None:
-    if record.name != NODE:  # `log_node_event` has added it already.
+def _add_to_buffer(record: logging.LogRecord) -> None:
+    if record.name != NODE_LOGGER:  # `log_node_event` has added it already.
         recent.add(record)
 
 
@@ -140,7 +140,7 @@ class BackgroundHandler(logging.Handler):
         self.outputs = outputs
         buffer = BackgroundSender(
             "microos-log",
-            _remember,
+            _add_to_buffer,
             do_nothing,  # The outputs report records that can't be formatted.
             capacity=limits.LOG_LINES_MAX,
             after_fork=do_nothing,
@@ -155,7 +155,7 @@ class BackgroundHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a record. Critical ones are urgent, so that the last line of `fatal` survives."""
-        record = immutable(record)
+        record = snapshot_record(record)
         add_ids(record)
         is_urgent = record.levelno >= logging.CRITICAL
         for sender in self._senders:
@@ -185,7 +185,7 @@ def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
     add_ids(record)
     setattr(record, IDENTITY, identity.copy())
     recent.add(record)
-    logger = logging.getLogger(NODE)
+    logger = logging.getLogger(NODE_LOGGER)
     if emit and logger.isEnabledFor(record.levelno):
         logger.handle(record)
 

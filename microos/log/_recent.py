@@ -10,15 +10,15 @@ from typing import Annotated, Any
 import msgspec
 
 from microos._base import limits
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 from microos.log._formats import (
     IDENTITY,
     IMMUTABLE,
     ConsoleFormatter,
     EcsFormatter,
-    event_of,
     ids_of,
-    traces_of,
+    message_of,
+    tracebacks_of,
 )
 from microos.log._logger import StructuredMessage, level_number
 
@@ -104,7 +104,7 @@ class RecentLines:
             for level, found in reversed(list(self._lines))
             if level >= lowest
         )
-        return newest(
+        return take_newest(
             (
                 line
                 for line in lines
@@ -135,7 +135,7 @@ def _is_small(record: logging.LogRecord) -> bool:
     return length <= limits.LOG_TEXT_MAX
 
 
-def newest(lines: Iterable[Line], limit: int) -> list[Line]:
+def take_newest(lines: Iterable[Line], limit: int) -> list[Line]:
     """Take as many lines as fit in a response, and return them in reverse order."""
     found: list[Line] = []
     size = 0
@@ -149,22 +149,22 @@ def newest(lines: Iterable[Line], limit: int) -> list[Line]:
 
 def line_of(record: logging.LogRecord) -> Line:
     """Convert a record to a `Line`, dropping the exception, which would keep many objects alive."""
-    event = event_of(record)
+    event = message_of(record)
     fields: dict[str, Any] = {}
     left = limits.LOG_TEXT_MAX
     for key, value in event.fields.items():
-        short = _short(value)
+        short = _truncate_value(value)
         left -= len(key) + len(str(short))
         if left < 0:
             break
-        fields[text_of(key)] = short
+        fields[safe_str(key)] = short
     return Line(
         record.created,
         record.levelname.lower(),
-        text_of(record.name),
-        text_of(event.text)[: limits.LOG_TEXT_MAX],
+        safe_str(record.name),
+        safe_str(event.text)[: limits.LOG_TEXT_MAX],
         fields,
-        text_of("\n".join(traces_of(record)))[-limits.LOG_TEXT_MAX :],
+        safe_str("\n".join(tracebacks_of(record)))[-limits.LOG_TEXT_MAX :],
         ids_of(record)[0],
     )
 
@@ -182,13 +182,13 @@ def format_line(line: Line, *, as_json: bool) -> str:
     return ConsoleFormatter(has_colors=False).format(record)
 
 
-def _short(value: Any) -> Any:
+def _truncate_value(value: Any) -> Any:
     """Convert a value to a type that JSON and MessagePack support, truncating long strings."""
     if isinstance(value, float | bool | None):
         return value
     if isinstance(value, int) and abs(value) < 1 << 63:
         return value
-    return text_of(value)[: limits.LOG_TEXT_MAX // 2]
+    return safe_str(value)[: limits.LOG_TEXT_MAX // 2]
 
 
 recent = RecentLines()

@@ -20,14 +20,14 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.metric import OVERFLOW
-from microos._telemetry.process_metrics import cpu_time, memory, own_version
+from microos._telemetry.process_metrics import cpu_time, memory, microos_version
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._record import is_internal
 from microos.errors import RejectedError
 from microos.metrics._traffic import (
     PERIODS,
     POINTS,
-    SAMPLE,
+    SAMPLE_INTERVAL,
     CallStatistics,
     HistoryPoint,
     Report,
@@ -69,11 +69,11 @@ class PointStore:
         self._begin = 0
         self._newest = HistoryPoint()
 
-    def at(self, time: float) -> HistoryPoint:
+    def point_at(self, time: float) -> HistoryPoint:
         """Return the point that covers the Unix time `time`, completing the previous one if
         needed.
         """
-        begin = _begin_of(time, LENGTHS[0])
+        begin = _start_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
             self._begin, self._newest = begin, HistoryPoint()
@@ -89,11 +89,11 @@ class PointStore:
         for short, long, length in zip(
             self._complete, self._complete[1:], LENGTHS[1:], strict=False
         ):
-            for begin in {_begin_of(b, length): None for b in short}:
+            for begin in {_start_of(b, length): None for b in short}:
                 if begin + length <= self._begin and begin not in long:
                     merged = HistoryPoint()
                     for each, point in short.items():
-                        if _begin_of(each, length) == begin:
+                        if _start_of(each, length) == begin:
                             merged.add(decode_point(point))
                     long[begin] = msgspec.msgpack.encode(merged)
 
@@ -105,11 +105,11 @@ class PointStore:
         after = self._begin - LENGTHS[0] if query.is_live else 0
         for number in range(PERIODS.index(query.period), -1, -1):
             found += [(b, point) for b, point in self._complete[number].items() if b >= after]
-            after = max(after, _begin_of(self._begin, LENGTHS[number]))
+            after = max(after, _start_of(self._begin, LENGTHS[number]))
         return [*found, (self._begin, msgspec.msgpack.encode(self._newest))]
 
 
-def _begin_of(time: float, length: int) -> int:
+def _start_of(time: float, length: int) -> int:
     """Return the start of the point that covers `time`."""
     return int(time // length) * length
 
@@ -138,8 +138,8 @@ class History(Handle):
         self._names: dict[str, None] = {}
         """The called endpoints that are tracked individually."""
         self._cpu = 0.0
-        self._began = self._sampled = self._clock.now()
-        kernel.calls.serve(HISTORY, self._answer)
+        self._started = self._sampled = self._clock.now()
+        kernel.calls.serve(HISTORY, self._handle_request)
         kernel.tasks.on_start(self._run)
 
     async def read(
@@ -169,7 +169,7 @@ class History(Handle):
         self._cpu = cpu_time()
         while True:
             # Align samples with the wall clock, so that points line up across nodes.
-            left = SAMPLE - self._clock.wall() % SAMPLE
+            left = SAMPLE_INTERVAL - self._clock.wall() % SAMPLE_INTERVAL
             await self._clock.sleep_until(self._clock.now() + left)
             self._sample()
 
@@ -178,7 +178,7 @@ class History(Handle):
         endpoints.
         """
         now, used = self._clock.now(), cpu_time()
-        point = self._points.at(self._clock.wall() - (now - self._sampled) / 2)
+        point = self._points.point_at(self._clock.wall() - (now - self._sampled) / 2)
         point.cpu += used - self._cpu
         self._sampled, self._cpu = now, used
         for kind in KINDS:
@@ -200,15 +200,15 @@ class History(Handle):
             self._names[name] = None
         return name
 
-    async def _answer(self, call: IncomingCall) -> bytes:
+    async def _handle_request(self, call: IncomingCall) -> bytes:
         query = _decode_query(call.body)
         if query.period not in PERIODS:
             raise RejectedError(f"expected a period in {PERIODS}, got {query.period}")
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
         report = Report(
-            version=own_version(),
-            uptime=self._clock.now() - self._began,
+            version=microos_version(),
+            uptime=self._clock.now() - self._started,
             memory=memory(),
             applied=self._statistics().raft_applied_index,
             running={name: count for name, count in running.items() if not is_internal(name)},

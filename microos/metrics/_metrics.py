@@ -32,7 +32,7 @@ from microos.errors import UnavailableError
 from microos.gossip.members import MemberState
 from microos.metrics._traffic import service_of
 
-HAND_OVER_TIMEOUT = 0.5
+FINAL_REPORT_TIMEOUT = 0.5
 """Seconds that a stopping node waits for the others to receive its final counter values."""
 
 METRICS = "microos.metrics"
@@ -51,7 +51,7 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
     """For a counter, the last known values from processes that have exited."""
 
 
-_decode_counted: Decoder[MetricReport] = Decoder(MetricReport)
+_decode_report: Decoder[MetricReport] = Decoder(MetricReport)
 
 
 class Total(msgspec.Struct, frozen=True):
@@ -150,7 +150,7 @@ class Metrics(Handle):
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
         self._statistics = statistics
-        self._registry.add_source(self._figures)
+        self._registry.add_source(self._node_metrics)
         self._delay = Histogram(
             "microos_loop_delay_seconds",
             "Lag of the node's event loop, in seconds.",
@@ -160,8 +160,8 @@ class Metrics(Handle):
         self._kernel = kernel
         self._counters: dict[str, dict[BootId, Family]] = {}
         """The last known counter values, keyed by metric name and then by boot ID."""
-        kernel.calls.serve(METRICS, self._answer)
-        kernel.shutdown.on_leave(self._hand_over)
+        kernel.calls.serve(METRICS, self._handle_request)
+        kernel.shutdown.on_leave(self._send_final_values)
 
     async def _measure_delay(self) -> None:
         """Measure event loop lag once a second."""
@@ -253,25 +253,25 @@ class Metrics(Handle):
         Returns:
             Each node's own values, and the names of the nodes that didn't respond.
         """
-        question = encode_in_order(self._counted(name))
-        answers, missing = await call_all(self._kernel, METRICS, question, MetricReport, timeout)
-        for answer in answers.values():
-            self._learn(answer)
-        return [answer.family for answer in answers.values() if answer.family], missing
+        request = encode_in_order(self._report(name))
+        responses, missing = await call_all(self._kernel, METRICS, request, MetricReport, timeout)
+        for response in responses.values():
+            self._merge_report(response)
+        return [response.family for response in responses.values() if response.family], missing
 
-    async def _hand_over(self) -> None:
+    async def _send_final_values(self) -> None:
         """Send this process's final counter values to the other nodes."""
         with self._kernel.quorum_probe.until_cluster_gone():
             async with trio.open_nursery() as nursery:
                 for name in self._counters:
-                    nursery.start_soon(self._exchange, name, HAND_OVER_TIMEOUT)
+                    nursery.start_soon(self._exchange, name, FINAL_REPORT_TIMEOUT)
 
-    async def _answer(self, call: IncomingCall) -> bytes:
-        question = _decode_counted(call.body)
-        self._learn(question)
-        return encode_in_order(self._counted(question.name))
+    async def _handle_request(self, call: IncomingCall) -> bytes:
+        request = _decode_report(call.body)
+        self._merge_report(request)
+        return encode_in_order(self._report(request.name))
 
-    def _counted(self, name: str) -> MetricReport:
+    def _report(self, name: str) -> MetricReport:
         families = [
             *process_registry.collect(has_sources=False),
             *map(process_registry._labelled, [*process_metrics.collect(), *self.collect()]),
@@ -293,17 +293,17 @@ class Metrics(Handle):
                     ended[process] = counters[process]
         return MetricReport(name, self._kernel.local.boot, own, ended)
 
-    def _learn(self, counted: MetricReport) -> None:
+    def _merge_report(self, report: MetricReport) -> None:
         """Merge the counter values from a report into the last known values."""
-        own = counted.family
+        own = report.family
         if own is not None and own.kind == "counter":
-            self._counters.setdefault(counted.name, {})[counted.process] = own
-        for process, family in counted.ended.items():
-            counters = self._counters.setdefault(counted.name, {})
+            self._counters.setdefault(report.name, {})[report.process] = own
+        for process, family in report.ended.items():
+            counters = self._counters.setdefault(report.name, {})
             if process not in counters or _sum(counters[process]) < _sum(family):
                 counters[process] = family
 
-    def _figures(self) -> Iterator[Family]:
+    def _node_metrics(self) -> Iterator[Family]:
         """Yield the node's statistics as metrics."""
         found = self._statistics()
         for name, help, value in (

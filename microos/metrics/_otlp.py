@@ -16,7 +16,7 @@ from typing import Any
 from microos._base.extras import missing_extra
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.identity import identity
-from microos._telemetry.metric import BEGAN
+from microos._telemetry.metric import START_TIME_NS
 from microos._telemetry.metric_registry import Family, Registry, registry
 from microos.metrics._sender import PeriodicExporter
 
@@ -38,7 +38,7 @@ RESOURCE = {
 UNITS = {"seconds": "s", "bytes": "By"}
 """Maps the suffix of a metric name to its OpenTelemetry unit."""
 
-TOTAL = otel.AggregationTemporality.CUMULATIVE
+CUMULATIVE = otel.AggregationTemporality.CUMULATIVE
 
 Key = tuple[str, tuple[str, ...]]
 """Identifies a series by metric name and label values."""
@@ -77,7 +77,7 @@ class OtlpExporter(PeriodicExporter):
         self._url = f"{endpoint.rstrip('/')}/v1/metrics" if endpoint else None
         self._series: dict[Key, tuple[int, float]] = {}
         """The start time in nanoseconds and the last exported value of each series."""
-        self._sent_at = BEGAN
+        self._sent_at = START_TIME_NS
 
     def _send(self, families: list[Family]) -> None:
         """Export the current totals. The OTLP exporter does its own retries and error logging."""
@@ -112,15 +112,15 @@ class OtlpExporter(PeriodicExporter):
         if family.kind == "gauge":
             data = otel.Gauge(points)
         elif family.kind == "counter":
-            data = otel.Sum(points, TOTAL, is_monotonic=True)
+            data = otel.Sum(points, CUMULATIVE, is_monotonic=True)
         else:
-            data = otel.ExponentialHistogram(points, TOTAL)
+            data = otel.ExponentialHistogram(points, CUMULATIVE)
         unit = UNITS.get(family.name.rpartition("_")[2], "")
         return otel.Metric(family.name, family.help, unit, data)
 
     def _start_of(self, key: Key, total: float) -> int:
         """Return a series' start time in nanoseconds. A reset moves it to the previous export."""
-        start, before = self._series.get(key, (BEGAN, 0.0))
+        start, before = self._series.get(key, (START_TIME_NS, 0.0))
         if total < before:
             start = self._sent_at
         self._series[key] = start, total

@@ -24,7 +24,7 @@ def accepted_type(accept: str) -> str:
     return OPENMETRICS if "application/openmetrics-text" in accept else PLAIN
 
 
-def text_of(families: Iterable[Family], content_type: str = PLAIN) -> str:
+def render_metrics(families: Iterable[Family], content_type: str = PLAIN) -> str:
     """Render metrics in the format that `content_type` selects."""
     is_open = content_type == OPENMETRICS
     lines = [line for family in families for line in _lines(family, is_open)]
@@ -37,18 +37,18 @@ def _lines(family: Family, is_open: bool) -> Iterator[str]:
         series += "_total"
         if not is_open:
             name = series
-    help = _escaped(family.help)
+    help = _escape(family.help)
     yield f"# HELP {name} {help if is_open else family.help.translate(_HELP)}"
     yield f"# TYPE {name} {family.kind}"
     for sample in family.samples:
         labels = ",".join(
-            f'{name}="{_escaped(value)}"'
+            f'{name}="{_escape(value)}"'
             for name, value in zip(family.label_names, sample.labels, strict=True)
         )
         if isinstance(sample.value, Distribution):
             yield from _histogram_lines(series, labels, sample.value, family.powers)
         else:
-            yield f"{series}{labels and f'{{{labels}}}'} {_number(sample.value)}"
+            yield f"{series}{labels and f'{{{labels}}}'} {_format_number(sample.value)}"
 
 
 def _histogram_lines(
@@ -61,18 +61,18 @@ def _histogram_lines(
     yield f'{name}_bucket{{{first}le="+Inf"}} {distribution.count}'
     braces = labels and f"{{{labels}}}"
     yield f"{name}_count{braces} {distribution.count}"
-    yield f"{name}_sum{braces} {_number(distribution.sum)}"
+    yield f"{name}_sum{braces} {_format_number(distribution.sum)}"
 
 
 _HELP = str.maketrans({"\\": r"\\", "\n": r"\n"})
 _LABEL = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     return text.translate(_LABEL)
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     """Format a number in Prometheus syntax: 7, 0.25, +Inf, NaN."""
     if abs(value) < 1e15 and value == int(value):
         return str(int(value))

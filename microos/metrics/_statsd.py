@@ -86,7 +86,7 @@ class StatsdEncoder:
                 else:
                     if sample.value < 0.0 and self._dialect != "dogstatsd":
                         yield f"{name}:0|g{tags}"  # A negative value would be read as a decrement.
-                    yield f"{name}:{_number(sample.value)}|g{tags}"
+                    yield f"{name}:{_format_number(sample.value)}|g{tags}"
 
     def _name_of(self, family: Family, labels: tuple[str, ...]) -> tuple[str, str]:
         """Return a series' name and the tag suffix for its lines."""
@@ -110,7 +110,7 @@ class StatsdEncoder:
         change = value - before if value >= before else value
         self._new_counters[key] = value
         if change:
-            yield f"{name}:{_number(change)}|c{tags}"
+            yield f"{name}:{_format_number(change)}|c{tags}"
 
     def _histogram(
         self, key: Key, name: str, tags: str, distribution: Distribution, scale: float
@@ -130,8 +130,8 @@ class StatsdEncoder:
             change = count - before.get(index, 0)
             if change:
                 middle = 2.0 ** ((index + 0.5) / factor) * scale if index != NOT_POSITIVE else 0.0
-                rate = f"|@{_number(1 / change, 9)}" if change > 1 else ""
-                yield f"{name}:{_number(middle, 4)}|ms{rate}{tags}"
+                rate = f"|@{_format_number(1 / change, 9)}" if change > 1 else ""
+                yield f"{name}:{_format_number(middle, 4)}|ms{rate}{tags}"
 
 
 def packets(lines: Iterable[str]) -> Iterator[bytes]:
@@ -147,7 +147,7 @@ def packets(lines: Iterable[str]) -> Iterator[bytes]:
         yield packet
 
 
-def _number(value: float, digits: int = 0) -> str:
+def _format_number(value: float, digits: int = 0) -> str:
     """Format a number without an exponent, which some daemons can't parse.
 
     Args:
@@ -208,9 +208,9 @@ class StatsdExporter(PeriodicExporter):
             for packet in packets(self._encoder.lines(families)):
                 connection.send(packet)
             # This detects an ICMP error, which means that nothing is listening on the port.
-            fault = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if fault:
-                raise OSError(fault, os.strerror(fault))
+            error_code = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if error_code:
+                raise OSError(error_code, os.strerror(error_code))
         self._encoder.mark_sent()
 
     def _skip(self, families: list[Family]) -> None:

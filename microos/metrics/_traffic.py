@@ -19,7 +19,7 @@ from microos._base.codec import Decoder
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR
 
-SAMPLE = 10.0
+SAMPLE_INTERVAL = 10.0
 """Seconds between samples of a node's metrics."""
 
 POINTS = 30
@@ -176,11 +176,11 @@ class ClusterTraffic:
 
     def __init__(self, reports: Reports, period: int, *, is_live: bool = False) -> None:
         length = period / POINTS
-        last = int((reports.time - (0.0 if is_live else SAMPLE)) // length)
+        last = int((reports.time - (0.0 if is_live else SAMPLE_INTERVAL)) // length)
         first = last - (1 if is_live else POINTS - 1)
-        began = reports.time - max((node.uptime for node in reports.nodes.values()), default=0.0)
+        started = reports.time - max((node.uptime for node in reports.nodes.values()), default=0.0)
         self._seconds = [
-            max(0.0, min(reports.time, (number + 1) * length) - max(began, number * length))
+            max(0.0, min(reports.time, (number + 1) * length) - max(started, number * length))
             for number in range(first, last + 1)
         ]
         self._points: dict[str, list[HistoryPoint]] = {}

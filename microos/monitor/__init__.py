@@ -9,21 +9,22 @@ if TYPE_CHECKING:
     from microos._cluster.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
     from microos.monitor._monitor import (
+        Denial,
         FoundChecks,
-        FoundRefusals,
+        FoundDenials,
         FoundUsage,
         HandlerUsage,
         Monitor,
         NodeHealth,
-        Refusal,
         ServiceHealth,
         Usage,
     )
 
 __all__ = [
     "CheckResult",
+    "Denial",
     "FoundChecks",
-    "FoundRefusals",
+    "FoundDenials",
     "FoundUsage",
     "HandlerUsage",
     "Health",
@@ -31,7 +32,6 @@ __all__ = [
     "NodeHealth",
     "NodeStatistics",
     "QueueStatistics",
-    "Refusal",
     "ServiceHealth",
     "Usage",
 ]

@@ -23,9 +23,9 @@ import trio
 from microos._base.backoff import jittered
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 
-NOTE_MAX = 500
+MESSAGE_MAX = 500
 """A check's message is truncated to this many characters."""
 
 JITTER = (0.9, 1.1)
@@ -157,9 +157,11 @@ class _RunningCheck:
     async def repeat(self) -> None:
         """Run the check until cancelled. The interval is measured from the start of each run."""
         while True:
-            began = self._clock.now()
+            started = self._clock.now()
             await self._run_once()
-            await self._clock.sleep_until(began + jittered(self._check.every, JITTER, self._random))
+            await self._clock.sleep_until(
+                started + jittered(self._check.every, JITTER, self._random)
+            )
 
     async def _run_once(self) -> None:
         """Run the check once, and record its result or a timeout.
@@ -167,21 +169,21 @@ class _RunningCheck:
         A thread can't be cancelled, so after a timeout this still waits for it to finish. Runs of
         the same check therefore never overlap.
         """
-        began, time = self._clock.now(), self._clock.wall()
+        started, time = self._clock.now(), self._clock.wall()
         scope, is_recorded = trio.CancelScope(), False
 
         def record(found: object) -> None:
             nonlocal is_recorded
             if not is_recorded:
                 is_recorded = True
-                self._record(found, time, self._clock.now() - began)
+                self._record(found, time, self._clock.now() - started)
 
         def time_out() -> None:
             record(TimeoutError(f"no result within {self._check.timeout:g} s"))
             if iscoroutinefunction(self._check.function):
                 scope.cancel()
 
-        stop_timer = self._clock.call_at(began + self._check.timeout, time_out)
+        stop_timer = self._clock.call_at(started + self._check.timeout, time_out)
         try:
             with scope:
                 record(await self._run())
@@ -201,7 +203,7 @@ class _RunningCheck:
         check, before = self._check, self.result.state
         if found is None or isinstance(found, str):
             self._failures = 0
-            state, note = "warning" if found else "passing", text_of(found or "")
+            state, note = "warning" if found else "passing", safe_str(found or "")
         else:
             if not isinstance(found, Exception):
                 kind = type(found).__name__
@@ -209,12 +211,12 @@ class _RunningCheck:
                     f"the check returned a value of type {kind}; return None or a string"
                 )
             self._failures += 1
-            note = text_of(found) or type(found).__name__
+            note = safe_str(found) or type(found).__name__
             state = "critical" if check.critical else "warning"
             if self._failures < check.fail_after:
                 state = before
         self.result = msgspec.structs.replace(
-            self.result, state=state, note=note[:NOTE_MAX], time=time, duration=duration
+            self.result, state=state, note=note[:MESSAGE_MAX], time=time, duration=duration
         )
         if state == before:
             return

@@ -36,14 +36,14 @@ CHECKS = "microos.checks"
 USAGE = "microos.usage"
 """The internal endpoint that returns a node's `Usage`."""
 
-REFUSALS = "microos.denials"
+DENIALS = "microos.denials"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
 
 DROPPED = (CANCELLED, "UncertainError")
 """Handler outcomes for which the caller never received a result."""
 
 
-UNHEARD_PERIODS = 10
+GRACE_PERIODS = 10
 """Extra probe periods to allow, since members also probe others and messages get lost."""
 
 
@@ -195,7 +195,7 @@ class FoundUsage(msgspec.Struct, frozen=True):
     """The names of the nodes that didn't respond in time."""
 
 
-class Refusal(AccessDenied, frozen=True):
+class Denial(AccessDenied, frozen=True):
     """A kind of request that nodes have denied, or would deny if the policy were enforced.
 
     Example:
@@ -209,7 +209,7 @@ class Refusal(AccessDenied, frozen=True):
     """When it last occurred, as Unix time."""
 
 
-class FoundRefusals(msgspec.Struct, frozen=True):
+class FoundDenials(msgspec.Struct, frozen=True):
     """The result of `node.monitor.denials`.
 
     Example:
@@ -218,7 +218,7 @@ class FoundRefusals(msgspec.Struct, frozen=True):
         ([], ())
     """
 
-    denials: list[Refusal]
+    denials: list[Denial]
     """The denials, most frequent first."""
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time."""
@@ -252,9 +252,9 @@ class Monitor(Handle):
         self._name = name
         self._discovery = discovery
         self._checks = CheckRunner(kernel, name, checks)
-        kernel.calls.serve(CHECKS, self._answer_checks)
-        kernel.calls.serve(USAGE, self._answer_usage)
-        kernel.calls.serve(REFUSALS, self._handle_denials)
+        kernel.calls.serve(CHECKS, self._handle_checks)
+        kernel.calls.serve(USAGE, self._handle_usage)
+        kernel.calls.serve(DENIALS, self._handle_denials)
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -296,12 +296,12 @@ class Monitor(Handle):
             ValueError: If no node hosts `service`.
         """
         nodes = nodes_serving(self._discovery, service)
-        answers, missing = await call_all(
+        responses, missing = await call_all(
             self._kernel, CHECKS, b"", list[CheckResult], timeout, nodes=nodes
         )
         checks = [
             msgspec.structs.replace(result, node=name)
-            for name, results in answers.items()
+            for name, results in responses.items()
             for result in results
             if service in ("", result.service)
         ]
@@ -315,31 +315,31 @@ class Monitor(Handle):
             timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
                 to 1.
         """
-        answers, missing = await call_all(self._kernel, USAGE, b"", Usage, timeout)
-        nodes = [msgspec.structs.replace(answers[name], node=name) for name in sorted(answers)]
+        responses, missing = await call_all(self._kernel, USAGE, b"", Usage, timeout)
+        nodes = [msgspec.structs.replace(responses[name], node=name) for name in sorted(responses)]
         return FoundUsage(nodes, missing)
 
-    async def denials(self, *, timeout: float = 1.0) -> FoundRefusals:
+    async def denials(self, *, timeout: float = 1.0) -> FoundDenials:
         """Return the requests that nodes have denied, or would deny if the policy were enforced.
 
         Args:
             timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
                 to 1.
         """
-        answers, missing = await call_all(
-            self._kernel, REFUSALS, b"", list[tuple[AccessDenied, tuple[int, float]]], timeout
+        responses, missing = await call_all(
+            self._kernel, DENIALS, b"", list[tuple[AccessDenied, tuple[int, float]]], timeout
         )
         counts: Counter[AccessDenied] = Counter()
         times: dict[AccessDenied, float] = {}
-        for found in answers.values():
+        for found in responses.values():
             for denied, (count, last) in found:
                 counts[denied] += count
                 times[denied] = max(last, times.get(denied, 0.0))
         denials = [
-            Refusal(**msgspec.structs.asdict(denied), count=count, last=times[denied])
+            Denial(**msgspec.structs.asdict(denied), count=count, last=times[denied])
             for denied, count in counts.most_common(limits.DENIAL_KINDS_MAX)
         ]
-        return FoundRefusals(denials, missing)
+        return FoundDenials(denials, missing)
 
     def _readiness(self) -> Readiness:
         """Return whether this node should receive traffic, along with its check results.
@@ -362,13 +362,13 @@ class Monitor(Handle):
             reason = self._kernel.readiness.missing_data() or "; ".join(failed)
         return Readiness(reason, checks)
 
-    async def _answer_checks(self, call: IncomingCall) -> bytes:
+    async def _handle_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())
 
     async def _handle_denials(self, call: IncomingCall) -> bytes:
         return encode(list(self._kernel.access_control.refusals.items()))
 
-    async def _answer_usage(self, call: IncomingCall) -> bytes:
+    async def _handle_usage(self, call: IncomingCall) -> bytes:
         kernel, free, size = self._kernel, 0.0, 0.0
         if kernel.settings.data_dir is not None:
             with suppress(OSError):
@@ -378,7 +378,7 @@ class Monitor(Handle):
             _usage(self._name, {family.name: family for family in families}),
             disk_free=free,
             disk_size=size,
-            version=process.own_version(),
+            version=process.microos_version(),
             time=kernel.runtime.clock.wall(),
             reason=kernel.readiness.reason(),
             unheard=self._unheard(),
@@ -394,7 +394,7 @@ class Monitor(Handle):
         kernel = self._kernel
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
         living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in heard]
-        silence = (3 * len(living) + UNHEARD_PERIODS) * kernel.settings.gossip.probe_interval
+        silence = (3 * len(living) + GRACE_PERIODS) * kernel.settings.gossip.probe_interval
         after = kernel.runtime.clock.now() - silence
         return tuple(m.name for m in living if heard[m.node_id] < after and m.since < after)
 

@@ -36,7 +36,7 @@ import trio
 from microos._base.types import NodeId
 from microos._cluster.diagnostics import NodeReady
 from microos._cluster.kernel import Kernel
-from microos._telemetry.span_recorder import OWN
+from microos._telemetry.span_recorder import INTERNAL
 from microos.config._messages import DocumentChanged
 from microos.errors import MicroosError
 from microos.event._events import Events
@@ -47,28 +47,28 @@ from microos.ring.diagnostics import RingEpochProposed
 from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
 
-START_PAUSE = 1.0
+START_DELAY = 1.0
 """Seconds to hold back events after joining, while the node has more important work to do."""
 
-PAUSE = 0.1
+BATCH_WINDOW = 0.1
 """Events that occur within this many seconds are batched. Otherwise, every config change would cost
 a second write to the Raft log.
 """
 
-TOGETHER = 50
+BATCH_SIZE = 50
 """The maximum number of events per batch. An application may change the config thousands of times
 per second, and publishing the events must not slow it down.
 """
 
-KEPT = 60.0
+QUEUE_TTL = 60.0
 """Seconds that an event may stay queued before it is discarded."""
 
-FACTS_MAX = 1000
+QUEUE_MAX = 1000
 """The capacity of the queue. When it is full, the oldest event is dropped."""
 
 
 class _PlatformEvent(msgspec.Struct, frozen=True):
-    noticed: float
+    observed_at: float
     """When the event was observed, on the node's monotonic clock."""
     is_own: bool
     """Whether only this node publishes it."""
@@ -90,7 +90,7 @@ class PlatformEvents:
         self._clock = kernel.runtime.clock
         self._events = events
         self._name = name
-        self._facts: deque[_PlatformEvent] = deque()
+        self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._ready = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
@@ -100,7 +100,7 @@ class PlatformEvents:
         """Sequence numbers for the IDs of events that only this node publishes."""
         kernel.members.on_change(self._members_changed)
         kernel.telemetry.follow(NodeReady, self._joined)
-        kernel.telemetry.follow(BecameLeader, self._leads)
+        kernel.telemetry.follow(BecameLeader, self._became_leader)
         kernel.telemetry.follow(CircuitStateChanged, self._breaker_moved)
         kernel.telemetry.follow(DocumentChanged, self._config_changed)
         kernel.telemetry.follow(RingEpochProposed, self._ring_changed)
@@ -115,52 +115,52 @@ class PlatformEvents:
         Args:
             id: An ID that all nodes agree on, or an empty string if only this node publishes it.
         """
-        if len(self._facts) >= FACTS_MAX:
-            self._facts.popleft()
+        if len(self._queue) >= QUEUE_MAX:
+            self._queue.popleft()
             self._kernel.runtime.counters["events.platform_lost"] += 1
         own_id = f"{self._kernel.local.boot:x}.{next(self._numbers)}"
         now = self._clock.now()
-        self._facts.append(
+        self._queue.append(
             _PlatformEvent(now, not id, f"microos.{topic}", key, id or own_id, value)
         )
         self._changed.set()
 
     async def _run(self) -> None:
         await self._ready.wait()
-        await self._clock.sleep_until(self._clock.now() + START_PAUSE)
+        await self._clock.sleep_until(self._clock.now() + START_DELAY)
         while True:
             self._changed = trio.Event()
-            facts = self._take()
-            if facts:
-                await self._publish(facts)
+            batch = self._take()
+            if batch:
+                await self._publish(batch)
             else:
                 await self._changed.wait()
-            await self._clock.sleep_until(self._clock.now() + PAUSE)
+            await self._clock.sleep_until(self._clock.now() + BATCH_WINDOW)
 
-    async def _publish(self, facts: list[_PlatformEvent]) -> None:
+    async def _publish(self, batch: list[_PlatformEvent]) -> None:
         records = [
             self._events._record(f.topic, f.value, f.key, f.id, {}, "", origin=self._name)
-            for f in facts
+            for f in batch
         ]
-        topic = facts[0].topic
+        topic = batch[0].topic
         try:
-            with self._kernel.telemetry.recorder.span(OWN, topic):
-                await self._events._append(topic, records, KEPT)
+            with self._kernel.telemetry.recorder.span(INTERNAL, topic):
+                await self._events._append(topic, records, QUEUE_TTL)
         except MicroosError:
-            self._kernel.runtime.counters["events.platform_lost"] += len(facts)
+            self._kernel.runtime.counters["events.platform_lost"] += len(batch)
 
     def _take(self) -> list[_PlatformEvent]:
         """Dequeue the next batch of events that this node is responsible for."""
-        leads, since = self._kernel.log.leads(), self._clock.now() - KEPT
-        while self._facts and self._facts[0].noticed < since:
-            dropped = self._facts.popleft()
+        leads, since = self._kernel.log.leads(), self._clock.now() - QUEUE_TTL
+        while self._queue and self._queue[0].observed_at < since:
+            dropped = self._queue.popleft()
             self._kernel.runtime.counters["events.platform_lost"] += dropped.is_own or leads
         taken: list[_PlatformEvent] = []
         others: deque[_PlatformEvent] = deque()
-        for fact in self._facts:
-            is_taken = (fact.is_own or leads) and len(taken) < TOGETHER
-            (taken if is_taken else others).append(fact)
-        self._facts = others
+        for event in self._queue:
+            is_taken = (event.is_own or leads) and len(taken) < BATCH_SIZE
+            (taken if is_taken else others).append(event)
+        self._queue = others
         return taken
 
     # Events about this node.
@@ -168,11 +168,11 @@ class PlatformEvents:
     def _joined(self, _: NodeReady) -> None:
         self._ready.set()
         member = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node_id)
-        self._add("member.joined", self._name, _about(member))
+        self._add("member.joined", self._name, _member_fields(member))
         self._services_changed(member)
 
-    def _leads(self, note: BecameLeader) -> None:
-        self._add("leader.changed", "", {"node": self._name, "term": note.term})
+    def _became_leader(self, event: BecameLeader) -> None:
+        self._add("leader.changed", "", {"node": self._name, "term": event.term})
 
     def _services_changed(self, member: GossipMember) -> None:
         """Queue events for any changes to this node's services or their health."""
@@ -191,10 +191,14 @@ class PlatformEvents:
             if new != old:
                 self._add("service.health", service, {**value, "health": new, "before": old})
 
-    def _breaker_moved(self, note: CircuitStateChanged) -> None:
-        if (note.before, note.after) == ("closed", "open"):
-            value = {"endpoint": note.endpoint, "node": self._name_of(note.node), "by": self._name}
-            self._add("breaker.opened", note.endpoint, value)
+    def _breaker_moved(self, event: CircuitStateChanged) -> None:
+        if (event.before, event.after) == ("closed", "open"):
+            value = {
+                "endpoint": event.endpoint,
+                "node": self._name_of(event.node),
+                "by": self._name,
+            }
+            self._add("breaker.opened", event.endpoint, value)
 
     # Events that all members observe.
 
@@ -215,13 +219,19 @@ class PlatformEvents:
                 )
                 if was_here and not is_here:
                     kind = "left" if member.state is MemberState.LEFT else "died"
-                    self._moved(member, kind, "disappeared", f"{node_id}.{member.incarnation}")
+                    self._add_member_events(
+                        member, kind, "disappeared", f"{node_id}.{member.incarnation}"
+                    )
                 elif is_here and not was_here:
-                    self._moved(member, "joined", "appeared", f"{node_id}.{old.incarnation}")
+                    self._add_member_events(
+                        member, "joined", "appeared", f"{node_id}.{old.incarnation}"
+                    )
 
-    def _moved(self, member: GossipMember, kind: str, kind_of_services: str, id: str) -> None:
+    def _add_member_events(
+        self, member: GossipMember, kind: str, kind_of_services: str, id: str
+    ) -> None:
         """Queue the events for a member and its services disappearing or returning."""
-        self._add(f"member.{kind}", member.name, _about(member), id)
+        self._add(f"member.{kind}", member.name, _member_fields(member), id)
         for service in services_of(member):
             value = {"service": service, "node": member.name}
             self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
@@ -263,5 +273,5 @@ class PlatformEvents:
         return node if member is None else member.name
 
 
-def _about(member: GossipMember) -> dict[str, Any]:
+def _member_fields(member: GossipMember) -> dict[str, Any]:
     return {"node": member.name, "address": str(member.address)}

@@ -41,7 +41,7 @@ from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._security.access import LEEWAY, Authorizer, Identity
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 from microos._values.errors import without_pydantic_input
 from microos.errors import (
     MicroosError,
@@ -486,7 +486,7 @@ class _ErrorBoundary(NamedTuple):
             frame = frame.tb_next
         # `str(error)` may raise too, because it is the user's code. `traceback` handles that.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
-        text = without_pydantic_input(f"{type(cause).__name__}: {text_of(cause)}")
+        text = without_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
         text = text[: limits.HANDLER_ERROR_LENGTH]
         # Keep the end: it has the innermost frame and the error itself.
         frames = without_pydantic_input("".join(explained.format()))

@@ -29,7 +29,7 @@ from microos._base.exceptions import unwrap_group
 from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
-from microos._telemetry.log_record import text_of
+from microos._telemetry.log_record import safe_str
 from microos.errors import MicroosError
 from microos.sync._lock import Lease, Sync
 
@@ -118,7 +118,7 @@ class LeaderTasks:
                         del self._leases[lease]
             except Exception as error:
                 cause = unwrap_group(error)
-                why = f"{type(cause).__name__}: {text_of(cause)}"[: limits.HANDLER_ERROR_LENGTH]
+                why = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
                 if not isinstance(cause, MicroosError):
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:

@@ -91,11 +91,13 @@ class _OtelSpanProcessor(SpanProcessor):
             span.parent.span_id if span.parent else 0,
             bool(found.trace_flags & SAMPLED),
         )
-        fields = {name: recorder.plain(value) for name, value in (span.attributes or {}).items()}
+        fields = {
+            name: recorder.to_field_value(value) for name, value in (span.attributes or {}).items()
+        }
         ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
         ours._id = found.span_id
-        ours._began -= (span.end_time - span.start_time) / 1e9
-        ours._trace.ahead = span.start_time / 1e9 - ours._began
+        ours._started -= (span.end_time - span.start_time) / 1e9
+        ours._trace.ahead = span.start_time / 1e9 - ours._started
         ours._events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
             ours.error = span.status.description or "error"
@@ -113,13 +115,16 @@ def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
     exporter = OTLPSpanExporter(url, timeout=timeout)
 
     def send(spans: Sequence[Span]) -> None:
-        if exporter.export([_readable(span) for span in spans]) is not SpanExportResult.SUCCESS:
+        if (
+            exporter.export([_to_readable_span(span) for span in spans])
+            is not SpanExportResult.SUCCESS
+        ):
             raise ConnectionError("the collector did not accept the spans")
 
     return send
 
 
-def _readable(span: Span) -> ReadableSpan:
+def _to_readable_span(span: Span) -> ReadableSpan:
     """Convert a span to the type that OpenTelemetry exporters expect."""
     resource = {"service.name": span.service or span.node, "service.instance.id": span.node}
     fields: Mapping[str, Any] = {k: v for k, v in span.fields.items() if v is not None}

@@ -32,7 +32,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
-from microos._telemetry.span_recorder import OWN, OpenSpan
+from microos._telemetry.span_recorder import INTERNAL, OpenSpan
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.kv._kv import Kv
@@ -56,16 +56,16 @@ SEARCH = "microos.traces.search"
 FORGET = "microos.traces.forget"
 """The internal endpoint that deletes a trace from a node's memory."""
 
-TOGETHER = 20
+BATCH_SIZE = 20
 """The number of traces whose spans are collected in a single request."""
 
-SETTLE = 1.0
+SETTLE_DELAY = 1.0
 """Seconds to wait for a trace's remaining spans to finish before storing it."""
 
-RETRY = 10.0
+RETRY_DELAY = 10.0
 """Seconds between attempts to store a trace."""
 
-RETRY_FOR = 120.0
+RETRY_WINDOW = 120.0
 """A trace that still can't be stored after this many seconds is dropped."""
 
 TIMEOUT = 2.0
@@ -165,7 +165,7 @@ class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
         """Return whether the buffered trace with this root span matches the query."""
         services = (own_service, span.name.rpartition(".")[0])
         is_of_service = not self.service or self.service in services
-        return is_of_service and self._matches(span, span._began + span._trace.ahead)
+        return is_of_service and self._matches(span, span._started + span._trace.ahead)
 
     def _matches(self, found: TraceSummary | OpenSpan, time: float) -> bool:
         return (
@@ -219,15 +219,15 @@ class Traces(Handle):
         """The traces that this node must store, and the time at which each is due."""
         self._sent: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
-        self._listed: dict[str, TraceSummary] = {}
+        self._index: dict[str, TraceSummary] = {}
         """The search index of stored traces, oldest first."""
         self._exporters: Sequence[TraceExporter] = ()
         """Exporters that receive every trace that this node stores."""
-        kernel.calls.serve(SPANS, self._answer_spans)
-        kernel.calls.serve(SEARCH, self._answer_search)
-        kernel.calls.serve(FORGET, self._forget)
-        kernel.calls.serve_inline(KEEP, self._keep)
-        kernel.calls.serve_inline(LIST, self._list)
+        kernel.calls.serve(SPANS, self._handle_spans)
+        kernel.calls.serve(SEARCH, self._handle_search)
+        kernel.calls.serve(FORGET, self._handle_delete)
+        kernel.calls.serve_inline(KEEP, self._handle_store)
+        kernel.calls.serve_inline(LIST, self._handle_index)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._leave)
         kernel.telemetry.add_queues(self._queues)
@@ -255,10 +255,10 @@ class Traces(Handle):
             NoQuorumError, UncertainError: If the stored spans can't be read.
         """
         _check_id(id)
-        with self._recorder.span(OWN, "read"):
+        with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
             stored = await self._bucket.get(id, timeout=timeout) or []
-        return Trace(id, _merged(stored, spans), missing)
+        return Trace(id, _merge_spans(stored, spans), missing)
 
     async def search(
         self,
@@ -294,11 +294,11 @@ class Traces(Handle):
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
             raise ValueError(f"limit must be 1 to {limits.TRACE_RESULTS_MAX}, got {limit}")
         query = TraceQuery(service, text, failed, slower, since, until, limit)
-        answers, missing = await call_all(
+        responses, missing = await call_all(
             self._kernel, SEARCH, encode(query), list[TraceSummary], timeout
         )
         found: dict[str, TraceSummary] = {}
-        for trace in (trace for traces in answers.values() for trace in traces):
+        for trace in (trace for traces in responses.values() for trace in traces):
             known = found.get(trace.id, trace)
             if (trace.spans, -trace.time) >= (known.spans, -known.time):
                 found[trace.id] = trace
@@ -321,27 +321,27 @@ class Traces(Handle):
         """
         _check_id(id)
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
-        with self._recorder.span(OWN, "delete"):
+        with self._recorder.span(INTERNAL, "delete"):
             await self._bucket.delete(id, timeout=timeout)
 
-    async def _forget(self, call: IncomingCall) -> bytes:
+    async def _handle_delete(self, call: IncomingCall) -> bytes:
         id = _decode_id(call.body)
-        self._listed.pop(id, None)
+        self._index.pop(id, None)
         self._recorder.forget(id)
         return encode(None)
 
     async def _collect(self, ids: list[str], timeout: float) -> tuple[list[Span], tuple[str, ...]]:
-        answers, missing = await call_all(self._kernel, SPANS, encode(ids), list[Span], timeout)
-        return [span for spans in answers.values() for span in spans], missing
+        responses, missing = await call_all(self._kernel, SPANS, encode(ids), list[Span], timeout)
+        return [span for spans in responses.values() for span in spans], missing
 
-    async def _answer_spans(self, call: IncomingCall) -> bytes:
+    async def _handle_spans(self, call: IncomingCall) -> bytes:
         ids = dict.fromkeys(_decode_ids(call.body))
         return encode(self._recorder.read(ids))
 
-    async def _answer_search(self, call: IncomingCall) -> bytes:
+    async def _handle_search(self, call: IncomingCall) -> bytes:
         query = _decode_query(call.body)
         oldest = self._clock.wall() - self._ttl
-        stored = [trace for trace in self._listed.values() if trace.time >= oldest]
+        stored = [trace for trace in self._index.values() if trace.time >= oldest]
         found = {trace.id: trace for trace in stored if query.matches(trace)}
         service = self._recorder.service
         for span in self._recorder.first_spans(lambda s: query.accepts(s, service), query.limit):
@@ -354,25 +354,25 @@ class Traces(Handle):
     async def _run(self) -> None:
         # Put this task's spans into a trace that never ends. Otherwise, a failure to store a trace
         # would produce yet another trace to store.
-        with self._recorder.span(OWN, BUCKET)._as_current():
-            await self._store_worth_keeping()
+        with self._recorder.span(INTERNAL, BUCKET)._as_current():
+            await self._store_retained()
 
-    async def _store_worth_keeping(self) -> None:
+    async def _store_retained(self) -> None:
         """Every second, send retained traces to their owners and store the ones that are due."""
-        has_list = False
+        has_index = False
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
             self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:
-                if not has_list and self._kernel.ring.current()[0].number:
-                    await self._copy_list()
-                    has_list = True
-                self._hand_over()
+                if not has_index and self._kernel.ring.current()[0].number:
+                    await self._backfill_index()
+                    has_index = True
+                self._send_to_owners()
                 now = self._clock.now()
                 due = [id for id, at in self._due.items() if at <= now]
-                for begin in range(0, len(due), TOGETHER):
-                    await self._store(due[begin : begin + TOGETHER])
+                for begin in range(0, len(due), BATCH_SIZE):
+                    await self._store(due[begin : begin + BATCH_SIZE])
             except Exception as error:
                 self._kernel.telemetry.internal_error("traces", error)
 
@@ -382,7 +382,7 @@ class Traces(Handle):
         alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
         return [owner.node_id for owner in row if owner.node_id in alive]
 
-    def _requests(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
+    def _take_retained(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
         """Take the retained traces from the recorder, grouped by the node that will store them."""
         kept = self._recorder.kept
         by_owner: dict[NodeId, dict[str, list[Span]]] = {}
@@ -391,14 +391,14 @@ class Traces(Handle):
                 by_owner.setdefault(owners[0], {})[id] = kept.pop(id)
         return list(by_owner.items())
 
-    def _hand_over(self) -> None:
+    def _send_to_owners(self) -> None:
         """Ask the owner of each retained trace to store it."""
         deadline = self._clock.now() + TIMEOUT
-        for node_id, traces in self._requests():
-            done = partial(self._was_handed_over, traces)
+        for node_id, traces in self._take_retained():
+            done = partial(self._on_sent, traces)
             self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
 
-    def _was_handed_over(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
+    def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
         # Requeue the traces, so that the next owner gets them.
         if isinstance(outcome, MicroosError):
             self._recorder.kept.update(traces)
@@ -406,13 +406,13 @@ class Traces(Handle):
     async def _leave(self) -> None:
         """Send the remaining retained traces to their owners before the node leaves."""
         with self._kernel.quorum_probe.until_cluster_gone():
-            for node_id, traces in self._requests():
+            for node_id, traces in self._take_retained():
                 with suppress(MicroosError):
                     deadline = self._clock.now() + TIMEOUT
                     await self._kernel.calls.attempt(node_id, KEEP, encode(traces), deadline)
 
-    def _keep(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
-        at = self._clock.now() + SETTLE
+    def _handle_store(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
+        at = self._clock.now() + SETTLE_DELAY
         for id, spans in _decode_keep(body).items():
             if id in self._due or len(self._due) < limits.TRACES_WAITING:
                 self._due.setdefault(id, at)
@@ -420,15 +420,15 @@ class Traces(Handle):
                 sent.extend(spans[: max(0, limits.TRACE_SPANS_MAX - len(sent))])
         return b""
 
-    async def _copy_list(self) -> None:
+    async def _backfill_index(self) -> None:
         """Rebuild the search index from the other nodes, since it doesn't survive a restart."""
         query = encode(TraceQuery("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
-        answers, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
+        responses, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
         for trace in sorted(
-            (trace for traces in answers.values() for trace in traces if trace.spans),
+            (trace for traces in responses.values() for trace in traces if trace.spans),
             key=lambda trace: trace.time,
         ):
-            self._listed.setdefault(trace.id, trace)
+            self._index.setdefault(trace.id, trace)
 
     async def _store(self, ids: list[str]) -> None:
         """Collect the spans of these traces from all nodes and store them."""
@@ -436,14 +436,16 @@ class Traces(Handle):
             del self._due[id]
         found, _ = await self._collect(ids, TIMEOUT)
         for id in ids:
-            spans = _merged(self._sent.pop(id, []), (span for span in found if span.trace == id))
+            spans = _merge_spans(
+                self._sent.pop(id, []), (span for span in found if span.trace == id)
+            )
             try:
                 stored = await self._bucket.get(id) or []
-                merged = _fitting(_merged(stored, spans))
+                merged = _trim_spans(_merge_spans(stored, spans))
                 if merged:
                     await self._bucket.put(id, merged)
             except MicroosError:
-                self._try_later(id, spans)
+                self._schedule_retry(id, spans)
                 continue
             if merged:
                 first = next((span for span in merged if not span.parent), merged[0])
@@ -452,13 +454,13 @@ class Traces(Handle):
                 for exporter in self._exporters:
                     exporter.put([span for span in merged if span.id not in known])
 
-    def _try_later(self, id: str, spans: list[Span]) -> None:
+    def _schedule_retry(self, id: str, spans: list[Span]) -> None:
         """Schedule a retry for a trace whose replicas are unavailable, unless it is too old."""
         newest = max((span.time for span in spans), default=0.0)
-        if self._clock.wall() > newest + RETRY_FOR:
+        if self._clock.wall() > newest + RETRY_WINDOW:
             self._kernel.runtime.counters["traces.lost"] += 1
         else:
-            self._due[id], self._sent[id] = self._clock.now() + RETRY, spans
+            self._due[id], self._sent[id] = self._clock.now() + RETRY_DELAY, spans
 
     def _announce(self, trace: TraceSummary) -> None:
         """Add a stored trace to the search index of each of its replica owners."""
@@ -466,23 +468,23 @@ class Traces(Handle):
         for node_id in self._owners_of(trace.id):
             self._kernel.calls.post(node_id, LIST, encode(trace), deadline, do_nothing)
 
-    def _list(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
+    def _handle_index(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         trace = _decode_summary(body)
         oldest = self._clock.wall() - self._ttl
-        self._listed[trace.id] = trace
-        first = next(iter(self._listed.values()))
-        if len(self._listed) > limits.TRACE_INDEX_SIZE or first.time < oldest:
-            del self._listed[first.id]
+        self._index[trace.id] = trace
+        first = next(iter(self._index.values()))
+        if len(self._index) > limits.TRACE_INDEX_SIZE or first.time < oldest:
+            del self._index[first.id]
         return b""
 
 
-def _merged(stored: Iterable[Span], found: Iterable[Span]) -> list[Span]:
+def _merge_spans(stored: Iterable[Span], found: Iterable[Span]) -> list[Span]:
     """Return the spans deduplicated and sorted by start time."""
     spans = {span.id: span for span in (*found, *stored)}
     return sorted(spans.values(), key=lambda span: span.time)
 
 
-def _fitting(spans: list[Span]) -> list[Span]:
+def _trim_spans(spans: list[Span]) -> list[Span]:
     """Trim a trace to the storage limits, preferring failed spans and then earlier ones."""
     while len(spans) > limits.TRACE_SPANS_MAX or len(encode(spans)) > limits.KV_VALUE_MAX:
         important = sorted(spans, key=lambda span: (not span.error, bool(span.parent), span.time))

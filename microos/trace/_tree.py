@@ -54,11 +54,11 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
         assert first is not None
         rows.append(SpanRow(span, depth, span.time - ahead - first.time))
         below = children.pop(span.id, ())
-        todo += [(child, depth + 1, _ahead(child, span, ahead)) for child in below]
+        todo += [(child, depth + 1, _clock_offset(child, span, ahead)) for child in below]
     return rows
 
 
-def _ahead(span: Span, parent: Span, parent_ahead: float) -> float:
+def _clock_offset(span: Span, parent: Span, parent_ahead: float) -> float:
     """Estimate the clock offset of a span's node from the root span's node, in seconds."""
     if span.node == parent.node:
         return parent_ahead

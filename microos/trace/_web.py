@@ -28,10 +28,10 @@ HEADERS = (
 )
 """The trace context headers to look up in a WSGI environment."""
 
-PATH_TEXT = 200
+PATH_MAX = 200
 """A span's `path` field is truncated to this many characters."""
 
-FAILED = 500
+SERVER_ERROR = 500
 """Responses with this status code or a higher one mark the span as failed."""
 
 
@@ -58,15 +58,15 @@ def hide_from_server(
     return partial(hidden, receive), send_hidden
 
 
-def _begin(method: str, path: str, parent: dict[str, str]) -> OpenSpan:
-    found = span(f"{method} {path}", parent=parent, path=path[:PATH_TEXT])
+def _start_span(method: str, path: str, parent: dict[str, str]) -> OpenSpan:
+    found = span(f"{method} {path}", parent=parent, path=path[:PATH_MAX])
     found._kind = SERVER
     return found
 
 
-def _answered(found: OpenSpan, status: int) -> None:
+def _record_status(found: OpenSpan, status: int) -> None:
     found["status"] = status
-    if status >= FAILED:
+    if status >= SERVER_ERROR:
         found.error = f"status {status}"
         found.keep()
 
@@ -101,14 +101,14 @@ class AsgiTracingMiddleware:
         method = scope["method"]
         receive, send = hide_from_server(_current, receive, send)
 
-        async def send_noted(message: Any) -> None:
+        async def send_traced(message: Any) -> None:
             if message["type"] == "http.response.start":
-                _answered(found, message["status"])
+                _record_status(found, message["status"])
             await send(message)
 
-        with _begin(method, scope["path"], parent) as found:
+        with _start_span(method, scope["path"], parent) as found:
             try:
-                await self._app(scope, receive, send_noted)
+                await self._app(scope, receive, send_traced)
             finally:
                 # FastAPI stores the matched route template, such as /orders/{id}, in the scope.
                 route = getattr(scope.get("route"), "path", None)
@@ -141,9 +141,9 @@ class WsgiTracingMiddleware:
         sent = {name: environment.get(f"HTTP_{name.upper().replace('-', '_')}") for name in HEADERS}
         parent = {name: value for name, value in sent.items() if value is not None}
 
-        def start_noted(status: str, *arguments: Any) -> Any:
-            _answered(found, int(status.split()[0]))
+        def start_traced(status: str, *arguments: Any) -> Any:
+            _record_status(found, int(status.split()[0]))
             return start_response(status, *arguments)
 
-        with _begin(environment["REQUEST_METHOD"], environment["PATH_INFO"], parent) as found:
-            return self._app(environment, start_noted)
+        with _start_span(environment["REQUEST_METHOD"], environment["PATH_INFO"], parent) as found:
+            return self._app(environment, start_traced)

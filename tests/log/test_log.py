@@ -28,7 +28,7 @@ from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord
 from microos.log import _file as log_file
 from microos.log import _output as output
-from microos.log._formats import ConsoleFormatter, EcsFormatter, event_of, record_of_node
+from microos.log._formats import ConsoleFormatter, EcsFormatter, message_of, record_of_node
 
 
 @dataclass
@@ -189,7 +189,7 @@ def test_records_of_logging_and_structlog_have_the_same_form(
     logging.getLogger("library").warning("order placed", extra={"order": "o-2"})
     wrong = logging.LogRecord("library", 30, "", 0, "took %d ms", ("long",), None)
 
-    events = [event_of(record) for record in (records[0], wrong, *records[1:])]
+    events = [message_of(record) for record in (records[0], wrong, *records[1:])]
 
     assert events[0].text == "took 7 ms"
     assert events[1].text.startswith("took %d ms with ('long',): ")

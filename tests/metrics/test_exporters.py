@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families as read_plai
 
 from microos.metrics import Counter, Histogram, Registry
 from microos.metrics._otlp import OtlpExporter
-from microos.metrics._prometheus import OPENMETRICS, PLAIN, text_of
+from microos.metrics._prometheus import OPENMETRICS, PLAIN, render_metrics
 from microos.metrics._statsd import StatsdExporter
 from tests.metrics.test_otlp import Collector, collector
 from tests.metrics.test_statsd import Daemon
@@ -31,7 +31,7 @@ def of_text(
 ) -> Totals:
     fill()
     samples = [
-        each for family in read(text_of(registry.collect(), kind)) for each in family.samples
+        each for family in read(render_metrics(registry.collect(), kind)) for each in family.samples
     ]
     names = {"orders_total": "orders", "took_count": "took"}
     return {names[each.name]: each.value for each in samples if each.name in names}

@@ -148,7 +148,7 @@ def test_memory_is_bounded() -> None:
     for length in reversed(LENGTHS):
         for _ in range(POINTS + 1):
             time += length
-            called = points.at(time).calls.setdefault("rpc", {})
+            called = points.point_at(time).calls.setdefault("rpc", {})
             for number in range(50):
                 calls = CallStatistics(3, Distribution(dict(buckets), FACTOR))
                 called.setdefault(f"service-{number // 9}.endpoint-{number}", CallStatistics()).add(

@@ -11,7 +11,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics._prometheus import OPENMETRICS, PLAIN, accepted_type, text_of
+from microos.metrics._prometheus import OPENMETRICS, PLAIN, accepted_type, render_metrics
 from tests.servers.programs import program
 
 ODD = 'a "quoted" \\ text\nwith two lines, = {braces}'
@@ -35,7 +35,7 @@ def registry() -> Registry:
 def test_the_parser_of_prometheus_reads_all_values(
     registry: Registry, kind: str, read: Callable[[str], Iterable[Any]]
 ) -> None:
-    found = {family.name: family for family in read(text_of(registry.collect(), kind))}
+    found = {family.name: family for family in read(render_metrics(registry.collect(), kind))}
 
     assert {name: family.type for name, family in found.items()} == {
         "order_seconds": "histogram",
@@ -64,7 +64,7 @@ def test_promtool_finds_no_fault(registry: Registry) -> None:
 
     checked = subprocess.run(
         ["promtool", "check", "metrics"],
-        input=text_of(registry.collect()),
+        input=render_metrics(registry.collect()),
         capture_output=True,
         text=True,
         check=False,

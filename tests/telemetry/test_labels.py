@@ -11,7 +11,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
 from microos.metrics import Counter, Registry
-from microos.metrics._prometheus import OPENMETRICS, PLAIN, text_of
+from microos.metrics._prometheus import OPENMETRICS, PLAIN, render_metrics
 from microos.metrics._statsd import StatsdEncoder
 
 NAMES = ("city", "kind", "shop", "zone")
@@ -34,7 +34,7 @@ def test_any_order_gives_one_series_and_any_value_keeps_the_format(
     families = registry.collect()
 
     for kind, read in ((PLAIN, read_plain), (OPENMETRICS, read_openmetrics)):
-        (family,) = read(text_of(families, kind))
+        (family,) = read(render_metrics(families, kind))
         (sample,) = family.samples
         assert (sample.labels, sample.value) == (labels, len(orders))
     part, tag = r"[^,:|=\s]*", r"[^,|\n]*"
@@ -56,7 +56,7 @@ def test_a_call_overrides_the_metric_which_overrides_the_process() -> None:
     orders.inc()
     orders.labels(kind="call").inc(2)
 
-    assert text_of(registry.collect()).splitlines()[2:] == [
+    assert render_metrics(registry.collect()).splitlines()[2:] == [
         'orders_total{shop="metric",kind="metric",env="process"} 1',
         'orders_total{shop="metric",kind="call",env="process"} 2',
     ]

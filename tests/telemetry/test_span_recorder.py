@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 import microos
 from microos._base import limits
 from microos._telemetry.span import Span
-from microos._telemetry.span_recorder import BLOCK, SpanRecorder, current_span, recorders
+from microos._telemetry.span_recorder import BLOCK_SIZE, SpanRecorder, current_span, recorders
 from microos._telemetry.trace_context import RemoteParent
 from microos.errors import RejectedError
 from microos.trace._tree import span_tree
@@ -64,7 +64,7 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
     for _ in range(limits.SPANS_MAX + 10):
         recorder.span("span", "work")._end()
 
-    assert limits.SPANS_MAX - BLOCK <= len(recorder.spans) <= limits.SPANS_MAX
+    assert limits.SPANS_MAX - BLOCK_SIZE <= len(recorder.spans) <= limits.SPANS_MAX
     assert len(recorder.kept) == 5  # The other half is for failures.
     for _ in range(10):
         recorder.span("span", "work")._end(OSError("the disk is full"))

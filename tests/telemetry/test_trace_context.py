@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 import microos
 from microos import trace
-from microos._telemetry.trace_context import parent_of
+from microos._telemetry.trace_context import extract_parent
 
 ID, SPAN = "12345678901234567890123456789012", "1234567890123456"
 VALID = f"00-{ID}-{SPAN}-01"
@@ -123,4 +123,4 @@ def test_headers_of_zipkin_are_read(headers: dict[str, str], is_sampled: bool) -
 
 @given(st.dictionaries(st.sampled_from(["traceparent", "tracestate", "b3", "baggage"]), st.text()))
 def test_no_header_raises(headers: dict[str, str]) -> None:
-    parent_of(headers)
+    extract_parent(headers)

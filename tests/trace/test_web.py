@@ -10,7 +10,7 @@ from flask import Flask
 from starlette.testclient import TestClient
 
 from microos import trace
-from microos._telemetry.span_recorder import SpanRecorder, own_work, recorders
+from microos._telemetry.span_recorder import SpanRecorder, internal_work, recorders
 from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 from tests.spans import new_recorder
 
@@ -58,7 +58,7 @@ def test_requests_for_own_work_are_not_listed(recorder: SpanRecorder) -> None:
 
     @app.get("/microos")
     def read() -> None:
-        with own_work(), trace.span("read"):
+        with internal_work(), trace.span("read"):
             pass
 
     TestClient(app).get("/microos")

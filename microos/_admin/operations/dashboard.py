@@ -77,7 +77,7 @@ class ClusterSummary(Struct):
 @view("view.cluster", "GET /cluster", scope="node:read", resource="status", local=True)
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name and members, and the account of the request."""
-    from microos._telemetry.process_metrics import own_version
+    from microos._telemetry.process_metrics import microos_version
 
     cluster, account = ClusterView(node), current_identity()
     nodes = [NodeState(*each) for each in cluster.states.items()]
@@ -85,7 +85,7 @@ async def summarize(node: Node) -> ClusterSummary:
     return ClusterSummary(
         name=node.cluster,
         address=node.address,
-        version=own_version(),
+        version=microos_version(),
         secured=node._has_secret,
         user=ConsoleUser(account.name, sorted(account.scopes))
         if account

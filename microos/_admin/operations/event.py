@@ -22,7 +22,7 @@ from microos._admin.parameters import (
 )
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
-from microos._telemetry.log_record import quoted, shown
+from microos._telemetry.log_record import escape_for_terminal, format_value
 from microos.errors import UnavailableError, UncertainError
 
 if TYPE_CHECKING:
@@ -168,8 +168,10 @@ def _sendable(event: Event[Any], caller: AdminCaller) -> Event[Any]:
 
 def _show_event(event: Any, _: Arguments) -> Output:
     fields = {"key": event["key"], "origin": event["origin"], **event["metadata"]}
-    pairs = "".join(f" {name}={quoted(value)}" for name, value in fields.items() if value)
-    yield shown(f"{local_time(event['time'])} {event['topic']} {json_text(event['value'])}{pairs}")
+    pairs = "".join(f" {name}={format_value(value)}" for name, value in fields.items() if value)
+    yield escape_for_terminal(
+        f"{local_time(event['time'])} {event['topic']} {json_text(event['value'])}{pairs}"
+    )
 
 
 @operation(

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos._security.audit import AuditRecord
     from microos.auth._auth import Auth
-    from microos.monitor._monitor import FoundRefusals, Refusal
+    from microos.monitor._monitor import Denial, FoundDenials
 
 GROUPS["policy"] = """Decide who may call what, and who may use which data.
 
@@ -232,13 +232,13 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 
 
 @operation("policy.denials", scope="policy:read", show=_show_denials)
-async def denials(node: Node, *, timeout: float) -> FoundRefusals:
+async def denials(node: Node, *, timeout: float) -> FoundDenials:
     """List what all nodes have refused, and what they would refuse if the rules were enforced.
 
     The list begins when the nodes start. LAST is the time of the last refusal.
     """
 
-    def is_still_denied(denial: Refusal) -> bool:
+    def is_still_denied(denial: Denial) -> bool:
         try:
             return not decide(node.auth, denial.resource, denial.account, denial.source).allowed
         except ConflictError:

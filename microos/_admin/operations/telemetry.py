@@ -20,7 +20,7 @@ from microos._admin.output import (
 from microos._admin.parameters import HIDDEN, CliSyntax, ServiceName, UnixTime
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
-from microos._telemetry.log_record import quoted, shown
+from microos._telemetry.log_record import escape_for_terminal, format_value
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -258,16 +258,16 @@ def _show_trace(trace: Any, arguments: Arguments) -> Output:
     width = max((len(row["span"]["node"]) for row in rows), default=0)
     for row in rows:
         span, indent = row["span"], "  " * row["depth"]
-        fields = "".join(f" {key}={quoted(v)}" for key, v in span.get("fields", {}).items())
+        fields = "".join(f" {key}={format_value(v)}" for key, v in span.get("fields", {}).items())
         times = f"{row['start'] * 1000:>9.1f} {span['duration'] * 1000:>9.1f} ms"
-        yield shown(
+        yield escape_for_terminal(
             f"{times}  {span['node']:<{width}}  {indent}{span['kind']} {span['name']}{fields}"
         )
         notes = [event[1] for event in span.get("events", ())]
         if span.get("error") and span["id"] not in passed_on:
             notes.append(span["error"])
         for note in notes:
-            yield shown(f"{'':>23}{'':<{width}}  {indent}  {note}")
+            yield escape_for_terminal(f"{'':>23}{'':<{width}}  {indent}  {note}")
     yield from missing_notice(trace["missing"])
 
 
