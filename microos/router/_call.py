@@ -256,7 +256,7 @@ class CallDispatcher:
                 has_untried = any(
                     c.node_id not in retry_state.nodes for c in endpoint.selected(call._only)
                 )
-                delay = retry_state.delay(now, budget, self._random, has_untried=has_untried)
+                delay = retry_state.next_delay(now, budget, self._random, has_untried=has_untried)
                 if delay is None:
                     raise retry_state.final_error(error)  # noqa: B904
             endpoint.retries += 1
