@@ -1,4 +1,4 @@
-"""Client-side routing: each caller picks the instance of a call from its own observations."""
+"""Client-side load balancing, retries, circuit breakers and traffic splitting."""
 
 from typing import TYPE_CHECKING
 

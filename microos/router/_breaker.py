@@ -1,30 +1,31 @@
-"""Circuit breakers: stop calls to a failing instance, then test whether it has recovered.
+"""Circuit breakers, which stop calls to a failing instance and then probe for its recovery.
 
-There is one circuit per instance and endpoint. Suspicion (`_pick.py`) reacts to one failure
-and lasts about a second. A circuit needs more evidence and stays open longer:
+There is one circuit per instance and endpoint. Whereas suspicion (`_pick.py`) reacts to a single
+failure and lasts about a second, a circuit needs more evidence and stays open longer:
 
-             5 failures in a row, or half of ≥ 20 calls in 10 s
+        5 consecutive failures, or half of ≥ 20 calls in 10 s
      closed ───────────────────────────────────────────────────▶ open
         ▲                                                        │  ▲
-        │ 3 successes, then                 cooldown·2^k ≤ 30 s, │  │ one failure:
-        │ 10 s of slow start                ± 50 %, is over      ▼  │ k + 1
+        │ 3 successes, then              after cooldown·2^k      │  │ one failure:
+        │ 10 s of slow start             (≤ 30 s, ± 50%)         ▼  │ k + 1
         └──────────────────────────────────────────────────── half-open
                                                                `probes` calls at a time
 
-Calls are counted in two halves of the window, the current one and the previous one. The
-result of a call is ignored if the circuit has changed its state since the call was sent.
+The sliding window is approximated by two buckets, the current half and the previous one. A call's
+outcome is ignored if the circuit has changed state since the call was sent.
 
-The candidates for a call, among n instances whose circuits are (c)losed, (o)pen or (h)alf-open:
+Among n instances whose circuits are (c)losed, (o)pen or (h)alf-open, the candidates for a call are:
 
 | circuits | candidates |
 |---|---|
-| c c c o (o / n ≤ `eject_max`) | c, and h up to its number of probes |
-| c o o o (o / n above that) | panic mode: also o, because c alone would be overloaded |
-| h o o (none is closed) | h, up to its number of probes |
-| o o o | none: the call fails at once with `CircuitOpenError` |
+| c c c o (o / n ≤ `eject_max`) | c, and h up to its probe limit |
+| c o o o (o / n > `eject_max`) | panic mode: o as well, because c alone would be overloaded |
+| h o o (none closed) | h, up to its probe limit |
+| o o o | none: the call fails fast with `CircuitOpenError` |
 
-Source: Nygard, "Release It!" (2007), circuit breaker; Envoy, outlier detection (growing
-ejection, limit on it, panic); Finagle, `FailureAccrualFactory` (probation, jitter).
+Source: Nygard, "Release It!" (2007), circuit breaker; Envoy, outlier detection (growing ejection
+time, maximum ejection percentage, panic mode); Finagle, `FailureAccrualFactory` (probation,
+jitter).
 """
 
 import math
@@ -39,22 +40,22 @@ from microos.router._pick import Candidate
 from microos.router._policy import COOLDOWN_MAX, Breaker
 
 SUCCESSES_TO_CLOSE = 3
-"""Successes in a row that close a half-open circuit."""
+"""The number of consecutive successes that closes a half-open circuit."""
 
 SLOW_START = 10.0
-"""Time from the closing of a circuit until its instance gets its full share of calls [s]."""
+"""Seconds over which traffic to an instance ramps back up after its circuit closes."""
 
 SLOW_START_MIN = 0.1
-"""Share of its usual calls that an instance gets at the start of a slow start."""
+"""The fraction of its normal traffic that an instance receives when slow start begins."""
 
 PROBE_WAIT = 0.1
-"""`retry_after` while a probe is in flight [s], because its answer decides."""
+"""The `retry_after` in seconds while a probe is in flight and its outcome is still unknown."""
 
 NO_PENALTIES: Mapping[str, float] = MappingProxyType({})
 
 
 class CircuitState:
-    """The states of a circuit. They are plain texts, because every call compares them."""
+    """The states of a circuit. These are plain strings because they are compared on every call."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -62,36 +63,36 @@ class CircuitState:
 
 
 class CircuitStateChanged(msgspec.Struct, frozen=True):
-    """A circuit has changed its state."""
+    """A circuit has changed state."""
 
     endpoint: str
     node: str
     before: str
     after: str
-    """`closed`, `open` or `half_open`."""
+    """The new state: `closed`, `open` or `half_open`."""
     wait: float
-    """Minimum time that it stays open [s]; 0 in the other states."""
+    """The minimum number of seconds that the circuit stays open, or 0 in the other states."""
 
 
 class Circuit:
-    """The state of one instance and endpoint."""
+    """The circuit breaker for one endpoint on one instance."""
 
     def __init__(self, settings: Breaker) -> None:
         self._settings = settings
         self.state = CircuitState.CLOSED
         self.generation = 0
-        """Counts the changes of state."""
+        """Incremented on every state change."""
         self.probes = 0
-        """Calls in flight through a half-open circuit."""
+        """The number of calls in flight through a half-open circuit."""
         self.until = 0.0
-        """When an open circuit may become half-open [s]. Unused in the other states."""
+        """When an open circuit may become half-open. Unused in the other states."""
         self.closed_at = -math.inf
-        """When it last closed [s]."""
+        """When the circuit last closed, which is the beginning of slow start."""
         self._openings = 0
         self._consecutive = 0.0
         self._successes = 0
         self._half_ends = 0.0
-        """When the current half of the window ends [s]."""
+        """When the current half of the window ends."""
         self._calls = [0.0, 0.0]
         self._failures = [0.0, 0.0]
 
@@ -107,13 +108,13 @@ class Circuit:
         return self.state == CircuitState.OPEN and now < self.until
 
     def weight(self, now: float) -> float:
-        """Return the share of its usual calls that the instance should get. Range 0.1..1."""
+        """Return the instance's slow-start weight, between 0.1 and 1."""
         return min(1.0, SLOW_START_MIN + (1 - SLOW_START_MIN) * (now - self.closed_at) / SLOW_START)
 
-    # Events. `begin`, `succeed` and `fail` return whether the state has changed.
+    # Events. `begin`, `succeed` and `fail` return whether the state changed.
 
     def begin(self, now: float) -> bool:
-        """Count a call that is sent now."""
+        """Record that a call is being sent."""
         moved = self.state == CircuitState.OPEN and now >= self.until
         if moved:
             self._transition_to(CircuitState.HALF_OPEN)
@@ -122,12 +123,12 @@ class Circuit:
         return moved
 
     def drop(self) -> None:
-        """Forget a call of this generation that ended without a result."""
+        """Record that a call from this generation ended without an outcome."""
         if self.state == CircuitState.HALF_OPEN:
             self.probes -= 1
 
     def succeed(self, now: float) -> bool:
-        """Count an answer to a call of this generation."""
+        """Record a successful call from this generation."""
         if self.state == CircuitState.CLOSED:
             self._consecutive = 0.0
             if now >= self._half_ends:
@@ -144,10 +145,10 @@ class Circuit:
         return False
 
     def fail(self, now: float, weight: float, random: RandomSource) -> bool:
-        """Count a failure of a call of this generation.
+        """Record a failed call from this generation.
 
         Args:
-            weight: Of this failure, compared with a usual one. Above 0, at most 1.
+            weight: The severity relative to an ordinary failure, in (0, 1].
         """
         if self.state == CircuitState.CLOSED:
             self._consecutive += weight
@@ -202,7 +203,7 @@ class Circuit:
 
 
 class CircuitPermit:
-    """A call in flight through a circuit. Only its first outcome counts."""
+    """Permission for one call to pass through a circuit. Only the first outcome counts."""
 
     __slots__ = ("_circuit", "_circuits", "_generation", "_node")
 
@@ -213,15 +214,15 @@ class CircuitPermit:
         self._generation = circuit.generation
 
     def succeeded(self, now: float) -> None:
-        """Count a success: the instance has answered."""
-        circuit, self._circuit = self._circuit, None  # As `_take_circuit`: this is a hot path.
+        """Record that the instance responded."""
+        circuit, self._circuit = self._circuit, None  # Inlines `_take_circuit` on the hot path.
         if circuit is None or circuit.generation != self._generation:
             return
         if circuit.succeed(now):
             self._circuits.report_transition(self._node, circuit, CircuitState.HALF_OPEN, now)
 
     def failed(self, now: float, weight: float = 1.0) -> None:
-        """Count a failure: the instance has not answered, or is overloaded."""
+        """Record that the instance didn't respond or is overloaded."""
         circuit = self._take_circuit()
         if circuit is not None:
             before = circuit.state
@@ -229,7 +230,7 @@ class CircuitPermit:
                 self._circuits.report_transition(self._node, circuit, before, now)
 
     def dropped(self) -> None:
-        """Count neither. Harmless after an outcome."""
+        """Release the permit without an outcome. Does nothing if one was already recorded."""
         circuit = self._take_circuit()
         if circuit is not None:
             circuit.drop()
@@ -241,7 +242,7 @@ class CircuitPermit:
 
 
 class EndpointCircuits:
-    """The circuits of one endpoint, by node."""
+    """The circuits for one endpoint, keyed by node ID."""
 
     def __init__(
         self,
@@ -256,18 +257,18 @@ class EndpointCircuits:
         self._observe = observe
         self._circuits: dict[str, Circuit] = {}
         self._unhealthy: dict[str, Circuit] = {}
-        """Those that are not closed, or in slow start. While there are none, all are usable."""
+        """Circuits that are open, half-open or in slow start. Usually empty."""
 
     @property
     def all_healthy(self) -> bool:
-        """Whether every instance is usable without a penalty. Check this first: it is fast."""
+        """Whether every instance is usable without a penalty. This is the fast path."""
         return not self._unhealthy
 
     def usable(self, instances: Sequence[Candidate], now: float) -> Sequence[Candidate]:
-        """Return the instances that may be called, by the table in the module docstring.
+        """Return the instances that may be called, following the table in the module docstring.
 
         Args:
-            instances: All that have the endpoint, because the limit `eject_max` is a share of them.
+            instances: Every instance with the endpoint, since `eject_max` is a fraction of them.
 
         Cost:
             O(n).
@@ -291,7 +292,7 @@ class EndpointCircuits:
         return panic and circuit.is_cooling(now)
 
     def penalties(self, now: float) -> Mapping[str, float]:
-        """Return the factor by which to increase the score of each instance in slow start."""
+        """Return the score multiplier for each instance in slow start."""
         penalties = {}
         for node, circuit in list(self._unhealthy.items()):
             if circuit.state == CircuitState.CLOSED:
@@ -303,12 +304,12 @@ class EndpointCircuits:
         return penalties
 
     def retry_after(self, instances: Sequence[Candidate], now: float) -> float:
-        """Return the time until one of these instances is usable [s]. Now none of them is."""
+        """Return the seconds until one of these currently unusable instances can be called."""
         circuits = [self._circuits[instance.node_id] for instance in instances]
         return min(c.until - now if c.is_cooling(now) else PROBE_WAIT for c in circuits)
 
     def begin(self, node: str, now: float) -> CircuitPermit:
-        """Count a call that is sent to an instance returned by `usable`."""
+        """Record a call to an instance that `usable` returned."""
         circuit = self._circuits.get(node)
         if circuit is None:
             circuit = self._circuits[node] = Circuit(self._settings)
@@ -317,7 +318,7 @@ class EndpointCircuits:
         return CircuitPermit(self, node, circuit)
 
     def report_transition(self, node: str, circuit: Circuit, before: str, now: float) -> None:
-        """Report a change of state. For `CircuitPermit`."""
+        """Emit a `CircuitStateChanged` event."""
         if self._circuits.get(node) is not circuit:
             return  # The instance left during the call.
         self._unhealthy[node] = circuit
@@ -326,16 +327,16 @@ class EndpointCircuits:
         self._observe(CircuitStateChanged(self._endpoint, node, before, after, wait))
 
     def forget(self, node: str) -> None:
-        """Remove the circuit of an instance that is gone. Its calls in flight have no effect."""
+        """Discard an instance's circuit, and with it the outcomes of its calls in flight."""
         self._circuits.pop(node, None)
         self._unhealthy.pop(node, None)
 
     def of(self, node: str) -> Circuit | None:
-        """Return the circuit of an instance, or None if it was never called."""
+        """Return an instance's circuit, or None if it has never been called."""
         return self._circuits.get(node)
 
     def states(self) -> Mapping[str, str]:
-        """Return the state of each circuit, by node. Instances never called have no circuit."""
+        """Return the circuit state of each instance that has been called, keyed by node ID."""
         return {node: circuit.state for node, circuit in self._circuits.items()}
 
     def check(self) -> None:

@@ -1,37 +1,37 @@
-"""A budget for the retries of one service, so that they cannot overload it.
+"""Per-service retry budgets, which prevent retry storms.
 
-Retries help while few calls fail, but multiply the load while most do. So the number of
-retries is limited by the number of calls in the last ten seconds, counted per second:
+Retries help when a few calls fail, but multiply the load when most do. We therefore limit them to a
+fraction of the calls made in the last ten seconds, counted in one-second slots:
 
     slot    0    1    2    3    4    5    6    7    8    9
     calls  120  118  121  119  122  120  117  120  121  122      1200 calls
     used     1    0    0    2    0    1    0    0    3    0      7 of 10 + 0.1 × 1200
 
-The reserve of 10 allows retries to services that are called rarely.
+The fixed reserve of 10 allows retries to low-traffic services.
 
-Source: Finagle, `RetryBudget.scala` (20 % and 10 a second); Beyer et al., "Site
-Reliability Engineering" (2016), ch. 21 (10 %).
+Source: Finagle, `RetryBudget.scala` (20% plus 10 per second); Beyer et al., "Site Reliability
+Engineering" (2016), ch. 21 (10%).
 """
 
 from __future__ import annotations
 
 SLOTS = 10
 SLOT_WIDTH = 1.0
-"""[s]"""
+"""The width of each slot, in seconds."""
 
 RESERVE = 10
-"""Retries allowed in ten seconds, regardless of the number of calls."""
+"""The retries allowed per ten seconds regardless of call volume."""
 
 
 class RetryBudget:
-    """The retry budget of one caller for one service."""
+    """One caller's retry budget for one service."""
 
     def __init__(self) -> None:
         self._calls = [0] * SLOTS
         self._used = [0] * SLOTS
         self._slot = 0
         self._ends = 0.0
-        """When the next slot begins [s]."""
+        """When the current slot ends."""
 
     def record_call(self, now: float) -> None:
         """Count one logical call."""
@@ -40,10 +40,10 @@ class RetryBudget:
         self._calls[self._slot % SLOTS] += 1
 
     def take(self, now: float, share: float) -> bool:
-        """Count one retry if the budget allows it; return whether it does.
+        """Withdraw one retry from the budget, and return whether that was possible.
 
         Args:
-            share: Retries allowed per call. Range 0..1.
+            share: The retries allowed per call, between 0 and 1.
         """
         self._advance(now)
         if self.used + 1 > RESERVE + share * sum(self._calls):
@@ -53,11 +53,11 @@ class RetryBudget:
 
     @property
     def used(self) -> int:
-        """Retries in the last ten seconds."""
+        """The number of retries in the last ten seconds."""
         return sum(self._used)
 
     def _advance(self, now: float) -> None:
-        """Clear the slots of the seconds that have passed since the last call."""
+        """Clear the slots that have expired since the last call."""
         slot = int(now / SLOT_WIDTH)
         if slot > self._slot:
             for passed in range(max(self._slot + 1, slot - SLOTS + 1), slot + 1):

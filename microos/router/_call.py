@@ -1,15 +1,15 @@
-"""The logical call: one result or error for the caller, after one or more attempts.
+"""The logical call, which produces one result or error from one or more attempts.
 
     call ─▶ call middleware ─▶ encode ─▶ pick ─▶ attempt middleware ─▶ kernel.calls.attempt
                                           ▲                                 │
-                                          └── pause, another instance ◀─────┤ error that may
-                                                                            ▼ be repeated
+                                          └── backoff, another instance ◀───┤ retryable error
+                                                                            ▼
                                                                    decode ─▶ result
 
-The deadline is fixed first. It follows from the caller's timeout, else the endpoint's, else
-the node's. Within a handler it is also at least max(2 ms, 5 %) before the handler's own
-deadline, so that the handler can still answer. Every attempt ends at the deadline, no pause
-extends beyond it, and middleware is cancelled `MIDDLEWARE_GRACE` after it.
+The deadline is fixed first, from the caller's timeout, the endpoint's or the node's, in that order
+of preference. Deadlines propagate: a call made inside a handler expires at least max(2 ms, 5%)
+before the handler's own deadline, which leaves the handler time to respond. No attempt or backoff
+extends past the deadline, and middleware is cancelled `MIDDLEWARE_GRACE` after it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ class HandlerDeadline:
 
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
-        """On its node's clock [s]. `inf` once the handler has returned: its tasks may go on."""
+        """A time on the node's clock. Reset to `inf` when the handler returns, because tasks that
+        it spawned may outlive it.
+        """
 
 
 current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)
@@ -58,24 +60,24 @@ current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadl
 
 MARGIN_MIN = 0.002
 MARGIN_RATIO = 0.05
-"""Time that a call within a handler reserves for the handler: max(2 ms, 5 %)."""
+"""A nested call reserves max(2 ms, 5%) of the remaining time for the enclosing handler."""
 
 MIDDLEWARE_GRACE = 0.02
-"""An attempt fails up to 10 ms after the deadline; middleware needs time to handle that [s]."""
+"""Extra seconds for middleware to handle an attempt, which may time out up to 10 ms late."""
 
 HEDGE_INTERVAL = 0.05
-"""How often the requests in flight are checked for late ones [s]."""
+"""Seconds between checks for in-flight requests that should be hedged."""
 
 
 class CallDispatcher:
-    """Makes logical calls.
+    """Runs logical calls, including their middleware, retries and hedging.
 
     Args:
-        endpoint: Returns the view of an endpoint, by name.
-        middleware: Of all kinds; only `call` and `attempt` are used.
-        timeout: For endpoints without one [s].
-        executor: Encodes and decodes in the application's thread, if there is middleware. Without
-            middleware, `Node.call` does so before and after the call.
+        endpoint: Looks up an endpoint's view by name.
+        middleware: All configured middleware. Only the `call` and `attempt` kinds are used.
+        timeout: The default timeout in seconds, for endpoints that don't declare one.
+        executor: Encodes and decodes in the application's thread when there is middleware.
+            Otherwise `Node.call` does that before and after the call.
     """
 
     def __init__(
@@ -101,9 +103,9 @@ class CallDispatcher:
         self._timeout = timeout
         self._executor = executor
         self._hedgeable: dict[OutcomeWaiter, HedgeableRequest] = {}
-        """Requests in flight that may be hedged, oldest first."""
+        """In-flight requests that are eligible for hedging, oldest first."""
         self._hedges: dict[OutcomeWaiter, HedgedRequest] = {}
-        """Of the late requests."""
+        """The hedging state of the requests that have become overdue."""
         self._is_check_scheduled = False
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
@@ -121,7 +123,7 @@ class CallDispatcher:
         only: InstanceSelector | None,
         streams: CallerStreams | None,
     ) -> Any:
-        """Return the result. Arguments and errors are those of `Router._call`."""
+        """Make a call and return its result. See `Router._call` for arguments and errors."""
         now = self._clock.now()
         deadline = self._deadline(contract, timeout, now)
         endpoint = self._endpoint(contract.name)
@@ -131,7 +133,7 @@ class CallDispatcher:
         if only is not None or streams is not None:
             call._only, call._streams = only, streams
         call._token = self._access.token_for(call.service)
-        # The rights of this node's service are not those of a command that runs here.
+        # An admin command that runs on this node must not inherit its service's permissions.
         call._flags = contract.flags if actor.get() is None else contract.flags | COMMAND
         endpoint.calls += 1
         endpoint.in_progress += 1
@@ -154,10 +156,10 @@ class CallDispatcher:
         return result
 
     def _deadline(self, contract: EndpointContract, timeout: float | None, now: float) -> float:
-        """Return the deadline of a call that starts now [s].
+        """Return the deadline for a call that starts now.
 
         Raises:
-            UnavailableError: The handler that makes the call has no time left.
+            UnavailableError: If the enclosing handler has no time left.
         """
         if timeout is None:
             timeout = self._timeout if contract.timeout is None else contract.timeout
@@ -176,7 +178,7 @@ class CallDispatcher:
         return now + timeout
 
     async def _run_middleware(self, call: OutgoingCall) -> Any:
-        """Run the middleware, and cancel it if it exceeds the deadline."""
+        """Run the middleware chain, cancelling it if it overruns the deadline."""
         with self._clock.timeout_at(call.deadline + MIDDLEWARE_GRACE):
             try:
                 return await self._chain(call)
@@ -193,11 +195,11 @@ class CallDispatcher:
         raise UnavailableError(message, reason="deadline")
 
     async def _innermost(self, call: OutgoingCall) -> Any:
-        """Continue after the middleware, which may have taken time."""
+        """Continue the call after the middleware, which may have used up some of its time."""
         return await self._run_attempts(call, self._endpoint(call.endpoint), self._clock.now())
 
     async def _run_attempts(self, call: OutgoingCall, endpoint: EndpointView, now: float) -> Any:
-        """Encode the arguments once, then make attempts until one succeeds or none is left."""
+        """Encode the arguments once, then retry until an attempt succeeds or we must give up."""
         if self.has_middleware:
             body = await self._executor(partial(call._contract.encode, call.arguments))
         else:
@@ -272,7 +274,7 @@ class CallDispatcher:
         retry_state: RetryState,
         attempt: CallAttempt,
     ) -> Any:
-        """Make one attempt through the middleware of attempts."""
+        """Make one attempt, wrapped in the `attempt` middleware."""
 
         async def innermost(call: OutgoingCall) -> Any:
             return await self._attempt(call, body, endpoint, retry_state, attempt)
@@ -295,10 +297,9 @@ class CallDispatcher:
         retry_state: RetryState,
         attempt: CallAttempt,
     ) -> Any:
-        """Send the request; report its outcome to the pick, the circuit breaker and the span.
+        """Send the request, and report its outcome to the balancer, circuit breaker and span.
 
-        The duration of a stream says nothing about its instance, and neither does its end after the
-        first item.
+        We don't hold a stream's duration against its instance, nor a failure after the first item.
         """
         number, streams, span = call.attempt, call._streams, call.span
         if streams is not None:
@@ -361,7 +362,7 @@ class CallDispatcher:
         retry_state: RetryState,
         attempt: CallAttempt,
     ) -> ResponseFrame:
-        """Send the request; hedge it if it is late."""
+        """Send the request, and hedge it if the response is overdue."""
         waiter = OutcomeWaiter()
         cancel = post_request(self._kernel, call, body, attempt, waiter.settle)
         self._hedgeable[waiter] = HedgeableRequest(
@@ -385,7 +386,7 @@ class CallDispatcher:
         self._is_check_scheduled = True
 
     def _hedge_late(self) -> None:
-        """Hedge the late requests. Repeat while requests are in flight."""
+        """Hedge overdue requests, and reschedule this check while any are in flight."""
         self._is_check_scheduled = False
         if not self._hedgeable:
             return
@@ -408,7 +409,7 @@ class CallDispatcher:
 
 
 def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: RetryState) -> bool:
-    """Return whether a stream whose instance was declared dead can start again on another one."""
+    """Return whether a stream whose instance was declared dead can restart on another one."""
     assert call._streams is not None
     assert call.instance is not None
     others = (c.node_id != call.instance.node for c in endpoint.selected(call._only))
@@ -418,7 +419,7 @@ def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: Retr
 def _record_failure(
     call: OutgoingCall, attempt: CallAttempt, error: BaseException, now: float
 ) -> BaseException:
-    """Report that an attempt has failed; return the error for its caller."""
+    """Record a failed attempt and return the error to raise."""
     streams = call._streams
     if isinstance(error, MicroosError):
         if streams is None or not streams.have_begun:
@@ -431,7 +432,7 @@ def _record_failure(
 
 
 def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainError:
-    """Return the error for middleware that reports "nothing happened" after a request was sent."""
+    """Return the error for middleware that claims nothing happened after a request was sent."""
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so repeat the call only if it is idempotent; "
         f"afterwards its middleware raised {type(error).__name__}: {error}",
@@ -440,7 +441,7 @@ def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainErro
 
 
 def _no_response_error(call: OutgoingCall, timeout: float, error: UncertainError) -> UncertainError:
-    """Return `error`, which the link has raised, with the endpoint and the node in its message."""
+    """Return a copy of a transport error whose message names the endpoint and the node."""
     assert call.instance is not None
     node = call.instance.name
     if error.reason == "deadline":

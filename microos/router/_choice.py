@@ -1,13 +1,14 @@
-"""The choice of an instance for a request that the program itself sends, for example over HTTP.
+"""Load balancing for requests that the application sends itself, for example over HTTP.
 
     with node.router.select("billing") as instance:
         requests.get(f"{instance.url}/invoices", timeout=5)
 
-The block is the request. Its duration and its exception are recorded as those of a call, so
-circuit breakers, suspicion and the least load apply. The callee reports no load. The duration
-takes its place.
+The block's duration and any exception are recorded as if it were a call, so circuit breakers,
+suspicion and least-load balancing all apply. Since the callee sends no load report, the duration
+stands in for one.
 
-A program in another thread uses the same object, so the outcome travels to the node's thread.
+Applications in other threads use this object directly rather than through a proxy, so it forwards
+the outcome to the node's thread itself.
 """
 
 from __future__ import annotations
@@ -29,7 +30,20 @@ from microos.rpc.messages import LoadReport
 
 
 class Choice:
-    """The best instance for one request. Enter it to begin the request."""
+    """The instance chosen for one request, as returned by `Router.select`.
+
+    Send the request inside a `with` block, which yields the `Instance`. The router records how long
+    the block takes, and counts an exception as a failure of the instance. A cancelled block counts
+    as neither a success nor a failure.
+
+    Example:
+        >>> node.discovery.announce("billing", port=8080)
+        >>> choice = node.router.select("billing")
+        >>> with choice as instance:
+        ...     print(f"GET {instance.url}/invoices")
+        ...     choice.fail("status 503")
+        GET http://127.0.0.1:8080/invoices
+    """
 
     def __init__(
         self,
@@ -38,11 +52,13 @@ class Choice:
         clock: Clock,
         earlier: tuple[Choice, ...] = (),
     ) -> None:
-        """Called by microos only.
+        """Not part of the public API; use `Router.select`.
 
         Args:
-            endpoint: `SERVICE.*`, which stands for all requests of programs.
-            earlier: The failed choices of the same request.
+            endpoint: The `SERVICE.*` pseudo-endpoint, which tracks all such requests.
+            candidate: The chosen instance.
+            clock: The node's clock.
+            earlier: The choices that already failed for the same request.
         """
         self.instance: Instance = endpoint.view.instances[candidate.node_id]
         """The instance to send the request to."""
@@ -57,7 +73,7 @@ class Choice:
 
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
-        """All instances of the service, the best one first. They are ranked at the first access."""
+        """All instances of the service, best first. They are ranked on first access."""
         if trio.lowlevel.in_trio_run():
             return self._rank()
         run_sync = trio.from_thread.run_sync  # det: for programs in other threads
@@ -73,17 +89,18 @@ class Choice:
         return (self.instance, *others)
 
     def __enter__(self) -> Instance:
-        """Begin the request; return the instance."""
+        """Start timing the request, and return the instance."""
         self._run(self._begin)
         return self.instance
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
-        """Record that the instance has failed, although the block raises no exception.
+        """Mark the request as failed, for failures that don't raise an exception in the block.
 
         Args:
-            error: The reason, such as `status 503`.
-            upstream: The instance responded that one of its dependencies failed. It is then avoided
-                for a moment, but its circuit stays closed.
+            error: A description of the failure, such as `"status 503"`.
+            upstream: Pass True if the instance reported that one of its dependencies failed, as
+                with HTTP 502. The router then avoids it briefly but leaves its circuit closed.
+                Defaults to False.
         """
         self._error, self._is_upstream = error, upstream
 
@@ -93,14 +110,14 @@ class Choice:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """End the request. An exception counts as a failure of the instance."""
+        """Record the outcome. An exception counts as a failure of the instance."""
         if isinstance(error, Exception):
             self._error = repr(error)
         is_cancelled = error is not None and not isinstance(error, Exception)
         self._run(self._cancel if is_cancelled else self._end)
 
     def _run(self, function: Callable[[], None]) -> None:
-        """Run a function in the node's thread, in the order of these calls."""
+        """Run a function in the node's thread, preserving the order of calls."""
         if trio.lowlevel.in_trio_run():
             function()
         else:
@@ -110,7 +127,8 @@ class Choice:
     def _begin(self) -> None:
         endpoint, now = self._endpoint, self._clock.now()
         endpoint.calls += 1
-        # Since the choice, the instance may have left, or another thread may test its circuit.
+        # Since it was chosen, the instance may have left or another thread may have begun probing
+        # its circuit.
         if endpoint.may_call(self._candidate, now):
             self._attempt = CallAttempt(endpoint, self._candidate, now)
 

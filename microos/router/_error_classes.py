@@ -1,11 +1,11 @@
-"""Send the application's own error classes to callers that have imported them.
+"""Carries application-defined error classes to callers that have imported them.
 
-    handler's error ─▶ capture ─▶ `ErrorSubclass` in the frame ─▶ built-in error ─▶ restore ─▶ own class
+    handler's error ─▶ capture ─▶ `ErrorSubclass` ─▶ built-in error ─▶ restore ─▶ original class
 
-The callee names the class and its bases and encodes each attribute. The caller looks these names up
-among the subclasses of `MicroosError` that already exist in its process, so a peer can never make
-it import a module or instantiate an unrelated class. The error is rebuilt without calling
-`__init__`, whose signature is the application's business.
+The callee sends the names of the class and its bases, and encodes each attribute. The caller looks
+those names up among the subclasses of `MicroosError` that already exist in its process, so a peer
+can never make it import a module or instantiate an unrelated class. The error is rebuilt without
+calling `__init__`, whose signature we can't know.
 
 `capture` and `restore` run application code, such as validators, so they belong in the
 application's thread. A node that lacks the class keeps the description on the fallback error, so
@@ -26,14 +26,14 @@ from microos.rpc.failure import CAPTURED, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
 LOCAL = ("_load", "_origin", CAPTURED, RECEIVED)
-"""Attributes that only have a meaning in this process."""
+"""Attributes that are only meaningful within this process."""
 
 DECLARED, UNDECLARED = b"d", b"u"
-"""The first byte of a field: whether it was encoded as its annotated type."""
+"""The first byte of a field, which says whether it was encoded as its annotated type."""
 
 
 def is_application_error(error: MicroosError) -> bool:
-    """Return whether the application has defined the error's class, here or on another node."""
+    """Return whether the error's class is application-defined, on this node or another."""
     return not is_microos_module(type(error).__module__) or RECEIVED in vars(error)
 
 
@@ -42,7 +42,7 @@ def has_application_errors(error: MicroosError) -> bool:
     return any(map(is_application_error, _causes(error)))
 
 
-# At the callee.
+# Callee side.
 
 
 def capture(error: MicroosError) -> None:
@@ -63,15 +63,15 @@ def capture(error: MicroosError) -> None:
 def _attributes(error: MicroosError) -> dict[str, object]:
     state: Any = object.__getstate__(error)
     attributes = {**state[0], **state[1]} if isinstance(state, tuple) else {**state}  # With slots.
-    # Otherwise these are a constructor's arguments, which would bypass their declared types.
+    # Anything else in `args` is a constructor argument, which would bypass its declared type.
     if all(isinstance(argument, str | int | float | None) for argument in error.args):
         attributes["args"] = error.args
     return {name: value for name, value in attributes.items() if _is_field(name)}
 
 
 def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
-    # The error must reach its caller in any case. An attribute may differ in type from the
-    # parameter with its name, as in `self.user = user.id`.
+    # The error must reach its caller regardless, and an attribute's type may differ from that of
+    # the parameter with the same name, as in `self.user = user.id`.
     with suppress(Exception):
         return DECLARED + _codec(kind, name).encode(value)
     with suppress(Exception):
@@ -79,11 +79,11 @@ def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
     return b""
 
 
-# At the caller.
+# Caller side.
 
 
 def restore(error: MicroosError) -> MicroosError:
-    """Return a received error, and its causes, as the most specific classes that are imported."""
+    """Rebuild a received error and its causes as the most specific classes available here."""
     cause = None
     for each in reversed([*_causes(error)]):
         restored = _restore(each)
@@ -97,7 +97,7 @@ def _restore(base: MicroosError) -> MicroosError:
     if sent is None:
         return base
     known = {}
-    for kind in _subclasses(type(base)):  # Of classes with the same name, the newest wins.
+    for kind in _subclasses(type(base)):  # If names collide, the newest class wins.
         name, *aliases = _names(kind)
         known[name] = kind
         for alias in aliases:
@@ -127,7 +127,7 @@ def _rebuild(
             else:
                 object.__setattr__(error, name, value)
         except Exception:
-            if name not in ("args", "facts", "reason"):  # These have also arrived as strings.
+            if name not in ("args", "facts", "reason"):  # These also arrived as strings.
                 vars(error).setdefault("__notes__", []).append(
                     f"the attribute {name!r} was lost on the way, because it is too large, cannot "
                     "be encoded, or has another type on the node that raised the error"
@@ -141,11 +141,11 @@ def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
         yield from _subclasses(subclass)
 
 
-# On both sides.
+# Both sides.
 
 
 def _names(kind: type) -> list[str]:
-    """Return `module:qualname`. For a script's class, add the name under which others import it."""
+    """Return a class's `module:qualname`, plus its importable name if defined in a script."""
     name = importable_name(kind.__module__)
     modules = [name] if name == kind.__module__ else ["__main__", name]
     return [f"{module}:{kind.__qualname__}" for module in modules]
@@ -156,12 +156,12 @@ def _is_field(name: str) -> bool:
 
 
 def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:
-    """Return the codec for an attribute's annotation, or that of the parameter with its name."""
+    """Return the codec for an attribute's annotation or the matching `__init__` parameter's."""
     for base in kind.__mro__:
         if is_microos_module(base.__module__):
             continue
         for owner, key in ((base, name), (vars(base).get("__init__"), name.lstrip("_"))):
-            with suppress(Exception):  # The annotation cannot be resolved, or is not supported.
+            with suppress(Exception):  # The annotation may be unresolvable or unsupported.
                 if owner is not None and key in get_annotations(owner):
                     return codec_of(get_type_hints(owner, include_extras=True)[key], name)
     return UNTYPED

@@ -1,4 +1,4 @@
-"""The ranks of the instances of an endpoint, with their reasons."""
+"""Explains how the router ranks an endpoint's instances."""
 
 from __future__ import annotations
 
@@ -13,31 +13,41 @@ from microos.router._pick import Candidate
 from microos.router._view import EndpointView
 
 SLOW_THRESHOLD = 1.5
-"""An instance is named slow if its calls take this many times as long as usual."""
+"""An instance is reported as slow if its calls take at least this multiple of the average."""
 
 
 class Ranked(msgspec.Struct, frozen=True):
-    """One instance of an endpoint, as this node ranks it."""
+    """One entry in the ranking that `Router.explain` returns.
+
+    Example:
+        >>> stock = microos.Service("stock", version="1.0")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> (best,) = node.router.explain("stock.count")
+        >>> best.version, best.reasons
+        ('1.0', ())
+    """
 
     node: str
-    """Name of its node."""
+    """The name of the instance's node."""
     version: str
     zone: str
     score: float
-    """The estimated load. Of instances with equal reasons, the lowest score is called."""
+    """The estimated load. Among otherwise equal instances, the lowest score wins."""
     reasons: tuple[str, ...]
-    """Why it gets fewer calls than others, or none. Empty: nothing is against it."""
+    """Why the instance receives less traffic than others, or none. Empty if it isn't penalized."""
 
 
 class RankedCandidate(NamedTuple):
-    """A candidate and its description."""
+    """A candidate together with its public ranking entry."""
 
     candidate: Candidate
     ranked: Ranked
 
 
 def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
-    """Return the instances of the service, the best one first. Nothing is sent."""
+    """Rank the service's instances, best first, using only local state."""
     view, circuits = endpoint.view, endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     found = []
@@ -45,7 +55,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
         instance = view.instances[candidate.node_id]
         score = view.pool.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
         demotions = _demotion_reasons(endpoint, candidate, instance, now)
-        # The gravest objection decides, then the load.
+        # Sort by the most serious demotion, then by load.
         order = next((n for n, text in enumerate(demotions) if text), len(demotions))
         reasons = [text for text in demotions if text]
         if candidate.node_id in penalties:
@@ -63,7 +73,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
 def _demotion_reasons(
     endpoint: EndpointView, candidate: Candidate, instance: Instance, now: float
 ) -> list[str]:
-    """Return a text for each possible objection, or an empty one, the gravest first."""
+    """Return a message per possible demotion, most serious first; empty if it doesn't apply."""
     view = endpoint.view
     circuit = endpoint.circuits.of(candidate.node_id) if endpoint.circuits is not None else None
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
@@ -78,9 +88,9 @@ def _demotion_reasons(
         place = "region"
     elif view.near is not None and view.near.zone and instance.zone != view.zone:
         place = "zone"
-    is_unreachable = instance.state == "unreachable"  # Its health counts as critical, too.
+    is_unreachable = instance.state == "unreachable"  # This also makes its health critical.
     function = endpoint.name.rpartition(".")[2]
-    # Internal endpoints are not announced, so an instance may have one that no instance announces.
+    # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
     is_announced = function == "*" or any(function in i.endpoints for i in view.instances.values())
     return [
         "" if candidate in endpoint.candidates else "it does not have the endpoint",

@@ -1,14 +1,14 @@
-"""Hedged requests: if an answer is late, send the call to another instance as well.
+"""Hedged requests: when a response is overdue, send the same call to another instance too.
 
-    request ─▶ A ───────────── no answer ────────────▶ cancelled
-                   late ─▶ B ─────── answer: the result of the attempt
+    request ─▶ A ───────────── no response ──────────▶ cancelled
+                overdue ─▶ B ─────── response: the result of the attempt
 
-Only idempotent calls are hedged. Each hedge counts as an attempt and against the retry
-budget, so a service that has become slow gets at most a tenth more load. The first answer
-wins. If a request fails while another one is in flight, the outcome of that one decides.
+Only idempotent calls are hedged. Each hedge counts as an attempt and is charged to the retry
+budget, so a service that has slowed down receives at most 10% more load. The first response wins.
+If one request fails while another is in flight, the latter decides the outcome.
 
-A request is also hedged as soon as gossip declares its instance dead. It stays in flight, because
-the instance may only be busy, and then it may well be the first or the only one to respond.
+A request is also hedged as soon as gossip declares its instance dead. The original stays in flight,
+because the instance may only be busy and could still be the first or only one to respond.
 
 Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
 """
@@ -55,7 +55,7 @@ def post_request(
 
 
 class HedgeableRequest(NamedTuple):
-    """A request in flight that will be hedged if it is late."""
+    """An in-flight request that will be hedged if it becomes overdue."""
 
     call: OutgoingCall
     body: bytes
@@ -63,15 +63,15 @@ class HedgeableRequest(NamedTuple):
     endpoint: EndpointView
     retry_state: RetryState
     attempt: CallAttempt
-    """Closed by the task that waits for the answer."""
+    """The original attempt, which is closed by the task awaiting the response."""
     cancel: Callable[[], None]
 
 
 class HedgedRequest:
-    """The hedges of one late request.
+    """An overdue request and the hedges that have been sent for it.
 
     Args:
-        waiter: Wakes the task that waits for the outcome of the request.
+        waiter: Wakes the task that is awaiting the outcome.
     """
 
     def __init__(self, request: HedgeableRequest, waiter: OutcomeWaiter, kernel: Kernel) -> None:
@@ -81,9 +81,9 @@ class HedgedRequest:
         self._clock = kernel.runtime.clock
         self._is_request_in_flight = True
         self._in_flight: dict[CallAttempt, tuple[int, Callable[[], None]]] = {}
-        """The hedges in flight, each with its number and a function that cancels it."""
+        """Maps each hedge in flight to its attempt number and a function that cancels it."""
         self.newest = request.attempt
-        """The request or hedge that was sent last."""
+        """The most recently sent request or hedge."""
 
     def send(self, now: float) -> None:
         """Send the call to one more instance, if there is one and the budget allows it."""
@@ -98,12 +98,12 @@ class HedgedRequest:
                 now, key=call.key, only=call._only, tried=tried, drained=retry_state.drained
             )
         except MicroosError:
-            return  # All circuit breakers are open.
+            return  # All circuits are open.
         if candidate is None or candidate.node_id in tried:
             return
         is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
         if endpoint.view.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
-            return  # It may only answer if no other instance can.
+            return  # Unhealthy instances are only a last resort.
         if not retry_state.hedge(now, endpoint.view.budget):
             return
         endpoint.retries += 1
@@ -111,7 +111,7 @@ class HedgedRequest:
         hedge = self.newest = CallAttempt(endpoint, candidate, now)
         self._in_flight[hedge] = call.attempt, do_nothing
         cancel = post_request(self._kernel, call, body, hedge, partial(self._ended, hedge))
-        if hedge in self._in_flight:  # Else `_ended` has already been called.
+        if hedge in self._in_flight:  # Otherwise `_ended` has already been called.
             self._in_flight[hedge] = call.attempt, cancel
 
     def _ended(self, hedge: CallAttempt, outcome: Outcome) -> None:
@@ -122,7 +122,7 @@ class HedgedRequest:
             request.call.instance = hedge.instance
             self._waiter.settle(outcome)
             request.cancel()
-            request.attempt.timed_out(now)  # It was sent earlier than the hedge, and is unanswered.
+            request.attempt.timed_out(now)  # It lost despite its head start.
         if isinstance(outcome, MicroosError):
             hedge.failed(outcome, now)
         else:
@@ -148,10 +148,10 @@ class HedgedRequest:
         return True
 
     async def wait_for_response(self, error: MicroosError) -> ResponseFrame:
-        """Return the answer to a hedge, after the request has ended with `error`.
+        """Wait for a hedge's response after the original request has failed with `error`.
 
         Raises:
-            MicroosError: `error`, or that of the last hedge.
+            MicroosError: `error` itself, or the error of the last hedge.
         """
         self._is_request_in_flight = False
         if not self._defers_to_others(self._request.attempt, error):
@@ -161,7 +161,7 @@ class HedgedRequest:
         return await self._waiter.wait(do_nothing)
 
     def end(self) -> None:
-        """Cancel all hedges, because the call is over."""
+        """Cancel all outstanding hedges once the call has finished."""
         for hedge, (number, cancel) in self._in_flight.items():
             cancel()
             self._close(hedge, number, CANCELLED)

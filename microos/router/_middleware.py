@@ -1,7 +1,7 @@
-"""Middleware: functions that wrap calls and handlers, the first one listed outermost.
+"""Middleware (interceptors, in gRPC terms): functions that wrap calls and handlers.
 
     async def timed(call: OutgoingCall, proceed: Proceed) -> object:
-        call.metadata["began"] = ...            before
+        call.metadata["started"] = ...          before
         try:
             return await proceed(call)          the rest of the chain, and the call itself
         finally:
@@ -10,17 +10,17 @@
         call ──▶ first ──▶ second ──▶ innermost
      result ◀──       ◀──        ◀──
 
-A middleware may change the metadata before it proceeds, return a result without proceeding,
-raise, or proceed several times. It must pass on the call object that it was given.
+Middleware may change the metadata before proceeding, return a result without proceeding, raise, or
+proceed several times. It must pass on the same call object that it was given.
 
 | kind | runs | `call.instance` |
 |---|---|---|
-| `call` | once per logical call, retries within it | None at first |
-| `attempt` | once per attempt | the instance that is called |
+| `call` | once per logical call, around all retries | initially None |
+| `attempt` | once per attempt | the instance being called |
 | `handler` | once per incoming call, at the callee | |
 
-By default a middleware is of every kind; `@middleware("attempt")` restricts it. Without
-middleware, `compose` returns the innermost function itself, so there is no overhead.
+Middleware runs as all three kinds unless it is restricted, as with `@middleware("attempt")`. When
+there is none, `compose` returns the innermost function itself, so there is no overhead.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -45,71 +45,90 @@ Middleware = Callable[[C, Callable[[C], Awaitable[R]]], Awaitable[R]]
 
 
 class EndpointContract(Protocol):
-    """The properties of an endpoint that the router needs."""
+    """What the router needs to know about an endpoint."""
 
     @property
     def name(self) -> str:
-        """`service.function`. The service may contain dots, the function may not."""
+        """The name, as `service.function`. Only the service part may contain dots."""
 
     @property
     def idempotent(self) -> bool:
-        """Whether a second call changes nothing."""
+        """Whether repeating the call has no further effect."""
 
     @property
     def timeout(self) -> float | None:
-        """Default timeout of a call [s]; None: that of the node."""
+        """The default timeout in seconds, or None to use the node's."""
 
     @property
     def flags(self) -> int:
-        """Flags of the call (`rpc/messages.py`)."""
+        """The call flags (`rpc/messages.py`)."""
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        """Return the body of a call.
+        """Encode the arguments as a request body.
 
         Raises:
-            TypeError: There are too few or too many arguments, or one cannot be encoded.
+            TypeError: If the number of arguments is wrong, or one can't be encoded.
         """
 
     def decode(self, body: bytes) -> Any:
-        """Return the result in the body of an answer.
+        """Decode the result from a response body.
 
         Raises:
-            RemoteProtocolError: It is not of the declared type.
+            RemoteProtocolError: If the result isn't of the declared type.
         """
 
 
 class OutgoingCall(msgspec.Struct, eq=False):
-    """A logical call, as its middleware sees it."""
+    """An outgoing call, as passed to `call` and `attempt` middleware.
+
+    The same object is used for every attempt of the call.
+
+    Example:
+        >>> from microos.router import OutgoingCall, Proceed
+        >>> @microos.middleware("call")
+        ... async def add_tenant(call: OutgoingCall, proceed: Proceed) -> object:
+        ...     call.metadata["tenant"] = "acme"
+        ...     return await proceed(call)
+        >>> orders = microos.Service("orders")
+        >>> @orders.rpc
+        ... async def tenant() -> str:
+        ...     return microos.current_call().metadata["tenant"]
+        >>> async with microos.aio.open(orders, middleware=[add_tenant]) as client:
+        ...     print(await client.call(tenant))
+        acme
+    """
 
     _contract: EndpointContract
     service: str
     endpoint: str
-    """`service.function`."""
+    """The endpoint name, as `service.function`."""
     arguments: tuple[Any, ...]
     deadline: float
-    """On this node's clock [s]."""
+    """When the call times out, in seconds on this node's monotonic clock."""
     span: OpenSpan
-    """Of this call (`microos.span`)."""
+    """The call's tracing span (see `microos.span`)."""
     key: str | None = None
-    """Calls with the same key go to the same instance while it is usable."""
+    """The affinity key, if any. Calls with the same key go to the same instance while it is
+    usable.
+    """
     metadata: dict[str, str] = {}
-    """Sent with each attempt. The callee compares keys without case."""
+    """Metadata to send with every attempt. The callee treats the keys as case-insensitive."""
     reply_metadata: Mapping[str, str] = NO_METADATA
-    """Received with the answer. Keys compare without case."""
+    """The metadata that arrived with the response. Its keys are case-insensitive."""
     attempt: int = 0
-    """Number of the current attempt, from 1; 0 before the first."""
+    """The current attempt number, starting at 1. It is 0 before the first attempt."""
     instance: Instance | None = None
-    """The instance of the current attempt; None before the first."""
+    """The instance that the current attempt goes to, or None before the first attempt."""
     _only: InstanceSelector | None = None
-    """The instances that may be called; None: all."""
+    """Restricts which instances may be called."""
     _streams: CallerStreams | None = None
-    """If it has any. `proceed` returns when they have ended."""
+    """The call's streams, if any. `proceed` only returns once they have ended."""
     _token: str = ""
-    """Of the account for which the call is made."""
+    """The access token of the account on whose behalf the call is made."""
     _flags: int = 0
-    """Sent with each attempt (`rpc/messages.py`)."""
+    """The call flags (`rpc/messages.py`)."""
     _started: int = 0
-    """Number of attempts so far that may have started a handler."""
+    """How many attempts so far may have started a handler."""
 
     @property
     def idempotent(self) -> bool:
@@ -118,7 +137,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:
-        """The metadata, and the headers of other programs that the trace passes on."""
+        """The metadata plus any third-party trace headers that we propagate."""
         metadata, passed_on = self.metadata, self.span._trace.passed_on
         if passed_on:
             left = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB
@@ -131,16 +150,30 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
 
 Proceed = Callable[[OutgoingCall], Awaitable[Any]]
-"""The second argument of a middleware, which runs the rest of the chain."""
+"""The type of a middleware's second argument, which runs the rest of the chain."""
 
 CallMiddleware = Callable[[OutgoingCall, Proceed], Awaitable[Any]]
 
 
 def middleware(*kinds: str) -> Callable[[F], F]:
-    """Restrict a middleware to some of the kinds `call`, `attempt` and `handler`.
+    """Return a decorator that restricts where a middleware function runs.
+
+    Middleware is a function of `(call, proceed)` that you pass to `open(middleware=[...])`. Without
+    this decorator it runs as all three kinds.
+
+    Args:
+        kinds: One or more of `"call"` (at the caller, once around all retries), `"attempt"` (at the
+            caller, once per attempt) and `"handler"` (at the callee).
 
     Raises:
-        ValueError: No kind is given, or one that does not exist.
+        ValueError: If `kinds` is empty or contains an unknown kind.
+
+    Example:
+        >>> @microos.middleware("handler")
+        ... async def require_tenant(call, proceed):
+        ...     if "tenant" not in call.metadata:
+        ...         raise microos.RejectedError("missing tenant")
+        ...     return await proceed(call)
     """
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown or not kinds:
@@ -154,7 +187,7 @@ def middleware(*kinds: str) -> Callable[[F], F]:
 
 
 def filter_middleware(kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
-    """Return the middleware of one kind, in order."""
+    """Return the middleware of the given kind, in order."""
     assert kind in KINDS
     return tuple(m for m in middlewares if kind in getattr(m, "kinds", KINDS))
 
@@ -162,7 +195,15 @@ def filter_middleware(kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
 def compose(
     middlewares: Sequence[Middleware[C, R]], innermost: Callable[[C], Awaitable[R]]
 ) -> Callable[[C], Awaitable[R]]:
-    """Return `innermost` wrapped in the middleware, the first one outermost."""
+    """Wrap a function in a chain of middleware, which is useful for testing middleware.
+
+    Args:
+        middlewares: Async functions of `(call, proceed)`, outermost first.
+        innermost: The async function that receives the call at the end of the chain.
+
+    Returns:
+        An async function that takes a call and runs the whole chain.
+    """
     for outer in reversed(middlewares):
         innermost = _around(outer, innermost)
     return innermost

@@ -1,32 +1,31 @@
-"""Pick the instance for a call: by least load, in turn, at random, or by key.
+"""Load balancing: pick an instance by least load, round-robin, at random or by key.
 
-Each answer reports the load of its callee (`LoadReport`). A caller computes a score for each
-instance from these reports, its own calls in flight and the number of callers. It picks the
-lowest score. A pick sends no messages.
+Every response carries a `LoadReport`. The caller scores each instance from these reports, its own
+calls in flight and the number of callers, and picks the lowest score. Picking sends no messages.
 
     score = S · (1 + max(0, Q − cap + 1) / cap)² · penalty · (1 + 0.05·U(0, 1))
 
-    Q   queue:     the reported length with the weight exp(−age / 1 s), the mean of all instances
+    Q   queue:     the reported length with weight exp(−age / 1 s), the mean of all instances
                    with the remaining weight, plus this caller's calls in flight × half the number
-                   of callers, because the others send at the same time
-    S   slowness:  its service time / the mean of the endpoint; decays to 1 within seconds
+                   of callers, because the others are sending concurrently
+    S   slowness:  service time / the endpoint's mean service time; decays to 1 within seconds
 
-Slowness is a ratio, so calls of different cost can be compared. It decays, because a slow
-instance would otherwise get no more calls, and its recovery would go unnoticed. The square
-keeps callers from all choosing the fastest instance.
+Slowness is a ratio so that calls of different cost are comparable. It decays because a slow
+instance would otherwise be starved of calls and its recovery would go unnoticed. Squaring the queue
+term keeps callers from herding onto the fastest instance.
 
-An instance that fails becomes *suspect*, for a time that doubles with each failure. So does
-an instance whose oldest call in flight takes much longer than its queue explains. Suspects
-are picked only if no other candidate is left, and members that gossip suspects come last.
+An instance that fails becomes *suspect* for a period that doubles with each failure, as does one
+whose oldest call in flight is taking much longer than its queue explains. Suspects are only picked
+when no other candidate is left, and members that gossip suspects come last of all.
 
-With at most two instances, or before any service time is known, the instance with the fewest
-calls in flight is picked. Of more than 32 candidates, only the 16 with the newest reports and
-2 random ones are scored. Of more than 256 instances, each caller uses its own subset of 64.
+With one or two instances, or before any service time is known, we pick the instance with the fewest
+calls in flight. Above 32 candidates, only the 16 with the newest reports and 2 random ones are
+scored. Above 256 instances, each caller uses its own subset of 64.
 
-Source: Suresh et al., "C3" (NSDI 2015), for the exponent of the queue; Wydrowski et al.,
-"Load is not what you should balance: Introducing Prequal" (NSDI 2024), for load reports;
-Ousterhout et al., "Sparrow" (SOSP 2013) and Mitzenmacher, "The power of two choices" (2001),
-for the harm of ranking by outdated load.
+Source: Suresh et al., "C3" (NSDI 2015), for the queue exponent; Wydrowski et al., "Load is not what
+you should balance: Introducing Prequal" (NSDI 2024), for load reports; Ousterhout et al., "Sparrow"
+(SOSP 2013) and Mitzenmacher, "The power of two choices" (2001), for the harm of ranking by stale
+load.
 """
 
 from __future__ import annotations
@@ -44,62 +43,62 @@ from microos.rpc.messages import LoadReport
 CANDIDATES_MAX = 32
 RECENT = 16
 EXPLORED = 2
-"""Of more candidates, the number that is scored: those with the newest reports, and random ones."""
+"""Above `CANDIDATES_MAX`, score only this many recently reported and random candidates."""
 
 SUBSET_ABOVE = 256
 SUBSET = 64
-"""Of more than `SUBSET_ABOVE` instances, the number that each caller uses."""
+"""Above `SUBSET_ABOVE` instances, each caller uses a subset of this size."""
 
 QUEUE_AGE = 1.0
-"""Time constant by which a reported queue loses its weight [s]."""
+"""The time constant, in seconds, with which a reported queue length loses its weight."""
 
 SLOWNESS_AGE = 2.0
-"""Time constant by which slowness decays to 1 [s]."""
+"""The time constant, in seconds, with which slowness decays to 1."""
 
 SMOOTHING = 0.5
 SMOOTHING_MEAN = 0.02
-"""Weight of a new sample in the moving average of one instance, and in that of all."""
+"""The weight of a new sample in the per-instance and the service-wide moving averages."""
 
 NOISE = 0.05
 """Breaks ties, so that callers with the same information do not all pick the same instance."""
 
 LATE_MIN = 0.1
 LATE_FACTOR = 10.0
-"""An instance becomes suspect if a call takes 0.1 s + 10 × the time that its queue explains."""
+"""An instance becomes suspect if a call exceeds 0.1 s + 10 × its expected latency."""
 
 SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
 """How long an instance stays suspect after a failure."""
 
 DRAINING = 1
-"""Flag in `LoadReport.flags`: the callee refuses new calls."""
+"""The bit in `LoadReport.flags` that means the callee is rejecting new calls."""
 
 DRAIN_WAIT = 10.0
-"""How long a draining instance is avoided [s]. Usually it leaves earlier."""
+"""Seconds for which a draining instance is avoided. It usually leaves sooner."""
 
 IN_FLIGHT_RATIO = 1.25
 IN_FLIGHT_MIN = 16
-"""An instance that is chosen by key may have 1.25 × the mean number of calls in flight, or 16."""
+"""The load bound for keyed calls: 1.25 × the mean calls in flight, but no less than 16."""
 
 CAP_MAX = 1 << 16
 QUEUE_MAX = 1 << 20
 SERVICE_MAX_US = 3_600_000_000
-"""Reported values are reduced to these maxima, because another node has sent them."""
+"""Reported values come from another node, so we clamp them to these maximums."""
 
 
 class EndpointLatency:
-    """How long calls of one endpoint take: moving averages over all instances."""
+    """Moving averages of one endpoint's latency across all instances."""
 
     __slots__ = ("latency", "service_time")
 
     def __init__(self) -> None:
         self.service_time = 0.0
-        """As reported by the callees [s]; 0 until the first answer."""
+        """Handler time in seconds as reported by callees, or 0 before the first response."""
         self.latency = 0.0
-        """From request to answer, measured by this caller [s]; 0 until the first answer."""
+        """Round-trip time in seconds as measured here, or 0 before the first response."""
 
 
 class Candidate:
-    """An instance, as this caller sees it."""
+    """This caller's load-balancing state for one instance."""
 
     __slots__ = (
         *("node_id", "is_gossip_suspect", "queue", "cap", "reported_at", "slowness", "slowness_at"),
@@ -109,30 +108,31 @@ class Candidate:
     def __init__(self, node: str) -> None:
         self.node_id = NodeId(node)
         self.is_gossip_suspect = False
-        """Whether gossip suspects the member, or several other nodes report the instance. All
-        others are preferred."""
+        """Whether gossip suspects the member or several other nodes report the instance as failing.
+        Such instances are picked last.
+        """
         self.queue = 0.0
-        """Moving average of the reported calls, running and queued."""
+        """The moving average of its reported running and queued calls."""
         self.cap = 1
-        """Calls that it can run in parallel, as reported."""
+        """How many calls it can run in parallel, according to its last report."""
         self.reported_at = -math.inf
-        """When its newest report arrived [s]."""
+        """When its last load report arrived."""
         self.slowness = 1.0
-        """Its service time / the mean of all instances, as of `slowness_at`. Above 0."""
+        """Its service time relative to the mean, as of `slowness_at`. Always positive."""
         self.slowness_at = -math.inf
         self.calls: dict[int, tuple[float, EndpointLatency]] = {}
-        """This caller's calls in flight, oldest first: (when sent, pace of the endpoint)."""
+        """The send time and endpoint latency of each of our calls in flight, oldest first."""
         self.in_flight = 0
-        """Number of `calls`."""
+        """`len(calls)`, cached for the hot path."""
         self.oldest_at = math.inf
-        """When the oldest of `calls` was sent [s]."""
+        """When the oldest call in flight was sent."""
         self.suspect_until = -math.inf
-        """End of the suspicion [s]."""
+        """When the current suspicion ends."""
         self.suspicions = 0
-        """Number of suspicions since its last successful answer."""
+        """How often it has become suspect since its last successful response."""
 
     def current_slowness(self, now: float) -> float:
-        """Return `slowness` after its decay towards 1."""
+        """Return `slowness`, decayed toward 1."""
         return 1.0 + (self.slowness - 1.0) * math.exp((self.slowness_at - now) / SLOWNESS_AGE)
 
     def check(self) -> None:
@@ -146,24 +146,24 @@ class Candidate:
 
 
 class LoadBalancer:
-    """The instances of one service, as this caller sees them, and the pick among them.
+    """Tracks the load on one service's instances and picks among them.
 
     Args:
-        caller: This node's id, which determines its subset of the instances.
-        random: For ties, jitter and exploration.
+        caller: This node's ID, which determines its subset of the instances.
+        random: The source of randomness for tie-breaking, jitter and exploration.
     """
 
     def __init__(self, caller: str, random: RandomSource) -> None:
         self._caller = caller
         self._random = random
         self._by_node: dict[str, Candidate] = {}
-        """In order of their newest reports, the latest last."""
+        """Ordered by last load report, most recent last."""
         self.candidates: tuple[Candidate, ...] = ()
-        """In the order of the last `sync`."""
+        """Ordered as in the last `sync`."""
         self.callers = 1
-        """Estimated number of nodes that call this service. At least 1."""
+        """The estimated number of nodes that call this service, at least 1."""
         self.on_failing: Callable[[Candidate], None] = do_nothing
-        """Called when an instance fails again, without a success in between."""
+        """Called when an instance fails again with no success in between."""
         self._queue_mean = 0.0
         self._has_service_times = False
         self._number = 0
@@ -172,10 +172,10 @@ class LoadBalancer:
     # Instances.
 
     def sync(self, instances: Sequence[tuple[str, bool]]) -> list[str]:
-        """Replace the set of instances; return the nodes that were removed.
+        """Replace the set of instances, and return the IDs of the nodes that were removed.
 
         Args:
-            instances: (node, whether others suspect it) of each, no node twice.
+            instances: A unique node ID for each instance, and whether other nodes suspect it.
         """
         if len(instances) > SUBSET_ABOVE:
             instances = sorted(instances, key=self._subset_rank)[:SUBSET]
@@ -187,13 +187,14 @@ class LoadBalancer:
         self.candidates = tuple(self._by_node[node] for node, _ in instances)
         present = {node: None for node, _ in instances}
         removed = [node for node in self._by_node if node not in present]
-        self.reset_failures(removed)  # Otherwise this caller would report them after their return.
+        # Otherwise we would keep reporting them as failing after they return.
+        self.reset_failures(removed)
         for node in removed:
             del self._by_node[node]
         return removed
 
     def reset_failures(self, nodes: Sequence[str]) -> None:
-        """Forget the failures of some instances."""
+        """Clear the failure history of the given instances."""
         for node in nodes:
             candidate = self._by_node.get(node)
             if candidate is not None:
@@ -203,10 +204,10 @@ class LoadBalancer:
     def _subset_rank(self, instance: tuple[str, bool]) -> int:
         return u64(f"{self._caller}{instance[0]}".encode())
 
-    # Events of calls.
+    # Call events.
 
     def sent(self, candidate: Candidate, pace: EndpointLatency, now: float) -> int:
-        """Count a call that was sent; return its number, for `ended`."""
+        """Record that a call was sent, and return the number to pass to `ended`."""
         self._number += 1
         if not candidate.in_flight:
             candidate.oldest_at = now
@@ -215,7 +216,7 @@ class LoadBalancer:
         return self._number
 
     def ended(self, candidate: Candidate, number: int) -> None:
-        """Count the end of a call, regardless of its outcome."""
+        """Record that a call has ended, whatever its outcome."""
         calls = candidate.calls
         del calls[number]
         candidate.in_flight -= 1
@@ -224,7 +225,7 @@ class LoadBalancer:
     def record_response(
         self, candidate: Candidate, pace: EndpointLatency, load: LoadReport | None, now: float
     ) -> None:
-        """Record a successful answer: end the suspicion, and update load and slowness."""
+        """Record a successful response, clearing any suspicion and updating load and slowness."""
         candidate.suspicions = 0
         candidate.suspect_until = -math.inf
         if load is None:
@@ -242,9 +243,10 @@ class LoadBalancer:
         self._has_service_times = True
 
     def record_load(self, candidate: Candidate, load: LoadReport, now: float) -> None:
-        """Record the load that any answer reports, also a failure.
+        """Record the load report from any response, including a failure.
 
-        Slowness is updated only by `record_response`: a handler that fails at once must not look fast.
+        Only `record_response` updates slowness, so that a handler that fails immediately doesn't
+        look fast.
         """
         if not (0 <= load.in_flight <= QUEUE_MAX and 0 < load.cap <= CAP_MAX):
             load = _clamp_load(load)
@@ -260,18 +262,18 @@ class LoadBalancer:
             self._by_node[candidate.node_id] = candidate
 
     def mark_draining(self, candidate: Candidate, now: float) -> None:
-        """Avoid an instance that refuses new calls because it is leaving."""
+        """Avoid an instance that is rejecting new calls because it is shutting down."""
         self.avoid(candidate, now + DRAIN_WAIT)
 
     def avoid(self, candidate: Candidate, until: float) -> None:
-        """Prefer all others until a time [s]."""
+        """Prefer every other instance until the given time."""
         candidate.suspect_until = max(candidate.suspect_until, until)
 
     def failed(self, candidate: Candidate, now: float, weight: float = 1.0) -> None:
-        """Suspect an instance, twice as long each time. A current suspicion is not extended.
+        """Mark an instance as suspect, with exponential backoff. A current suspicion stands.
 
         Args:
-            weight: Of this failure, compared with a usual one. Above 0, at most 1.
+            weight: The severity relative to an ordinary failure, in (0, 1].
         """
         has_failed_before = candidate.suspicions > 0
         if now >= candidate.suspect_until:
@@ -282,13 +284,13 @@ class LoadBalancer:
             self.on_failing(candidate)
 
     def is_suspect(self, candidate: Candidate, now: float) -> bool:
-        """Return whether an instance is suspect, after a check of its oldest call."""
+        """Return whether an instance is suspect, first checking if its oldest call is overdue."""
         if now - candidate.oldest_at > LATE_MIN:
             self._suspect_if_late(candidate, now)
         return now < candidate.suspect_until
 
     def _suspect_if_late(self, candidate: Candidate, now: float) -> None:
-        """Suspect an instance if its oldest call takes much longer than its queue explains."""
+        """Suspect an instance whose oldest call is much slower than its queue explains."""
         since, pace = next(iter(candidate.calls.values()))
         usual = (
             candidate.current_slowness(now)
@@ -298,8 +300,8 @@ class LoadBalancer:
         if now - since > LATE_MIN + LATE_FACTOR * usual:
             self.failed(candidate, now)
 
-    # The picks. Each takes the candidates (at least one, in the order of `candidates`), the time,
-    # and by node the factors that increase a score.
+    # Balancing strategies. Each takes a non-empty sequence of candidates in the order of
+    # `self.candidates`, the current time, and score multipliers keyed by node ID.
 
     def least_load(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
@@ -330,14 +332,14 @@ class LoadBalancer:
             score *= 1.0 + NOISE * random()
             if now - c.oldest_at > LATE_MIN:
                 self._suspect_if_late(c, now)
-            # Suspicion is a rank, not a summand: a long queue could exceed any summand.
+            # Suspicion is a separate rank, because a long queue could outweigh any added penalty.
             rank = (now < c.suspect_until) + 2 * c.is_gossip_suspect
             if rank < lowest or (rank == lowest and score < least):
                 best, least, lowest = c, score, rank
         return best
 
     def score(self, candidate: Candidate, now: float) -> float:
-        """Return the score by which `least_load` ranks a candidate, without noise and penalties."""
+        """Return a candidate's `least_load` score, without noise or penalties."""
         weight = math.exp((candidate.reported_at - now) / QUEUE_AGE)
         queue = self._queue_mean + weight * (candidate.queue - self._queue_mean)
         queue += candidate.in_flight * max(1.0, self.callers / 2)
@@ -347,7 +349,7 @@ class LoadBalancer:
     def _fewest_in_flight(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
-        """Return the candidate with the fewest calls in flight; suspects last, ties at random."""
+        """Pick by fewest calls in flight, with suspects last and ties broken at random."""
         best, least = candidates[0], (True, True, math.inf, 1.0)
         for c in candidates:
             in_flight = (c.in_flight + 1) * penalties.get(c.node_id, 1.0)
@@ -357,7 +359,7 @@ class LoadBalancer:
         return best
 
     def _shortlist(self, candidates: Sequence[Candidate]) -> Sequence[Candidate]:
-        """Return the candidates with the newest reports and some random ones, perhaps repeated."""
+        """Return the most recently reported candidates plus a few random, possibly equal ones."""
         recent = reversed(self._by_node.values())
         if candidates is not self.candidates:
             among = {candidate.node_id: None for candidate in candidates}
@@ -368,7 +370,7 @@ class LoadBalancer:
     def round_robin(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
-        """Return the next candidate by node id, so that filters do not disturb the order."""
+        """Return the next candidate by node ID, so that filtering doesn't disturb the rotation."""
         among = self._preferred(candidates, now)
         after = [c for c in among if c.node_id > self._last_node] or among
         best = min(after, key=lambda c: c.node_id)
@@ -382,12 +384,13 @@ class LoadBalancer:
         return self._random.choice(self._preferred(candidates, now))
 
     def by_key(self, candidates: Sequence[Candidate], now: float, key: str) -> Candidate:
-        """Return the same candidate for the same key, while that one is usable.
+        """Return the same candidate for the same key, for as long as it is usable.
 
-        Rendezvous hashing: the largest xxh64 of key and node wins. So an instance that joins or
-        leaves moves only its own keys. An instance with many more calls of this caller in flight
-        than the others passes a call on to the next one. Source: Mirrokni et al., "Consistent
-        hashing with bounded loads" (SODA 2018).
+        This is rendezvous hashing (the largest xxh64 of key and node ID wins), so an instance that
+        joins or leaves only moves its own keys. If an instance has many more of our calls in flight
+        than the others, the call spills over to the next one.
+
+        Source: Mirrokni et al., "Consistent hashing with bounded loads" (SODA 2018).
 
         Cost:
             0.5 µs per candidate.
@@ -398,7 +401,7 @@ class LoadBalancer:
         return max(free, key=lambda c: u64(f"{key}{c.node_id}".encode()))
 
     def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
-        """Return the candidates that are not suspect, else those that gossip trusts, else all."""
+        """Return the unsuspected candidates, falling back to gossip-alive ones and then all."""
         alive = [c for c in candidates if not c.is_gossip_suspect]
         return [c for c in alive if not self.is_suspect(c, now)] or alive or candidates
 
@@ -413,7 +416,6 @@ class LoadBalancer:
 
 
 def _clamp_load(load: LoadReport) -> LoadReport:
-    """Return a load within the bounds."""
     return LoadReport(
         min(max(load.in_flight, 0), QUEUE_MAX),
         min(max(load.service_us, 1), SERVICE_MAX_US),

@@ -1,8 +1,8 @@
-"""Routing policies: how to pick an instance, when to retry, when to open a circuit breaker.
+"""Routing policies, which configure load balancing, retries and circuit breakers.
 
     node.router.apply("payments.*", Policy(retry=Retry(attempts=2)))
 
-The constructors check all values, so an invalid policy cannot exist.
+The constructors validate every value, so an invalid policy can't exist.
 """
 
 from collections.abc import Callable
@@ -10,14 +10,14 @@ from collections.abc import Callable
 import msgspec
 
 COOLDOWN_MAX = 30.0
-"""Longest time that a breaker stays open, before its jitter [s]."""
+"""The longest time that a circuit stays open, in seconds and before jitter."""
 
 ATTEMPTS_MAX = 100
 WINDOW_MAX = 3600.0
 
 
 def _check(field: str, expected: str, value: float, is_valid: Callable[[float], bool]) -> None:
-    """Raise ValueError unless `value` is a number for which `is_valid` is true. NaN never fits."""
+    """Raise ValueError unless `value` is a number that satisfies `is_valid`. NaN never does."""
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if not number or not is_valid(value):
         raise ValueError(f"{field} must be {expected}, found {value!r}")
@@ -29,26 +29,59 @@ def _check_count(field: str, minimum: int, maximum: int, value: int) -> None:
 
 
 class LeastLoad(msgspec.Struct, frozen=True):
-    """Pick the instance with the least load, as scored by `router/_pick.py`."""
+    """Load balancing that picks the least-loaded instance. This is the default.
+
+    Instances are scored by the queue length and service time that they report with each response,
+    and by the number of calls that this node has in flight to them.
+
+    Source: Suresh et al., "C3" (NSDI 2015).
+
+    Example:
+        >>> from microos.router import LeastLoad, Policy
+        >>> node.router.apply("search.*", Policy(pick=LeastLoad()))
+    """
 
 
 class RoundRobin(msgspec.Struct, frozen=True):
-    """Pick the instances in turn, by node id."""
+    """Load balancing that cycles through the healthy instances in order of node ID.
+
+    Example:
+        >>> from microos.router import Policy, RoundRobin
+        >>> node.router.apply("mailer.*", Policy(pick=RoundRobin()))
+    """
 
 
 class Random(msgspec.Struct, frozen=True):
-    """Pick a random instance, all with equal probability."""
+    """Load balancing that picks uniformly at random among the healthy instances.
+
+    Example:
+        >>> from microos.router import Policy, Random
+        >>> node.router.apply("thumbnails.*", Policy(pick=Random()))
+    """
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """When a failed call is retried on another instance."""
+    """A retry policy, which limits how often a failed call is tried on another instance.
+
+    A call is only retried when that is safe, because either its handler never started or the
+    endpoint is idempotent. Retries use exponential backoff with jitter and stop at the call's
+    deadline. Hedged requests count as retries.
+
+    Raises:
+        ValueError: If a value is out of range.
+
+    Example:
+        >>> from microos.router import Policy, Retry
+        >>> node.router.apply("payments.*", Policy(retry=Retry(attempts=2, budget=0.2)))
+    """
 
     attempts: int = 3
-    """Attempts per call, including the first. Range 1..100."""
+    """The maximum attempts per call, including the first. From 1 to 100; defaults to 3."""
 
     budget: float = 0.1
-    """Retries allowed, as a share of the calls of the last 10 s, in addition to a reserve of 10.
-    Range 0..1. Google's SRE book recommends 0.1, Finagle 0.2."""
+    """The retry budget, as a fraction of the calls made in the last 10 seconds, on top of a reserve
+    of 10 retries. From 0 to 1; defaults to 0.1, as Google's SRE book recommends.
+    """
 
     def __post_init__(self) -> None:
         _check_count("Retry.attempts", 1, ATTEMPTS_MAX, self.attempts)
@@ -56,28 +89,45 @@ class Retry(msgspec.Struct, frozen=True):
 
 
 class Breaker(msgspec.Struct, frozen=True):
-    """When calls to a failing instance stop, and how they resume."""
+    """A circuit breaker policy, which stops calls to an instance that keeps failing.
+
+    Each endpoint on each instance has its own circuit. It opens after `consecutive` failures in a
+    row, or when the failure rate reaches `failure_ratio`. After `cooldown` it becomes half-open and
+    admits probes; three successes close it again, and traffic then ramps up over 10 seconds.
+    Timeouts, lost connections and unavailability count as failures, but handler exceptions don't.
+
+    Raises:
+        ValueError: If a value is out of range.
+
+    Example:
+        >>> from microos.router import Breaker, Policy
+        >>> node.router.apply("payments.*", Policy(breaker=Breaker(consecutive=3, cooldown=5.0)))
+    """
 
     failure_ratio: float = 0.5
-    """Failures / calls within `window` that open the breaker. Above 0, at most 1."""
+    """The failure rate within `window` that opens the circuit, in (0, 1]. Defaults to 0.5."""
 
     window: float = 10.0
-    """Period in which calls and failures are counted [s]. Above 0, at most 3600."""
+    """The length of the sliding window in seconds, up to 3600. Defaults to 10."""
 
     cooldown: float = 1.0
-    """How long the breaker stays open [s]. Doubles each time, up to 30; jitter ± 50 %."""
+    """Seconds that the circuit initially stays open. Defaults to 1. The time doubles after each
+    failed probe, up to 30 seconds, and has ±50% jitter.
+    """
 
     minimum: int = 20
-    """Calls within `window` that `failure_ratio` needs to take effect. At least 1."""
+    """The calls needed within `window` before `failure_ratio` applies. Defaults to 20."""
 
     consecutive: int = 5
-    """Failures in a row that open the breaker. At least 1; Envoy's default is 5 too."""
+    """The number of consecutive failures that opens the circuit. Defaults to 5, as in Envoy."""
 
     probes: int = 1
-    """Calls in parallel that test whether the instance has recovered. At least 1."""
+    """How many concurrent probes a half-open circuit admits. Defaults to 1."""
 
     eject_max: float = 0.5
-    """Share of the instances that may be excluded while others are healthy. Range 0..1."""
+    """The largest fraction of instances that may be ejected while others are healthy, from 0 to 1.
+    Beyond it, open circuits receive traffic again (Envoy's panic mode). Defaults to 0.5.
+    """
 
     def __post_init__(self) -> None:
         maximum = 1_000_000
@@ -94,13 +144,28 @@ class Breaker(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """How the calls of a set of endpoints are routed."""
+    """The load balancing, retry and circuit breaker settings for a set of endpoints.
+
+    Pass it to `Router.apply`.
+
+    Raises:
+        ValueError: If a field has the wrong type.
+
+    Example:
+        >>> from microos.router import Policy, Retry, RoundRobin
+        >>> policy = Policy(pick=RoundRobin(), retry=Retry(attempts=5), breaker=None)
+        >>> node.router.apply("mailer.send", policy)
+    """
 
     pick: LeastLoad | RoundRobin | Random = LeastLoad()
     retry: Retry | None = Retry()
-    """None: one attempt. A call that a draining instance refuses still moves to another one."""
+    """The retry policy, or None for a single attempt. A call that a draining instance declines
+    still moves to another instance. Defaults to `Retry()`.
+    """
     breaker: Breaker | None = Breaker()
-    """None: a failing instance is only avoided for about a second."""
+    """The circuit breaker policy, or None to disable it, in which case a failing instance is only
+    avoided for about a second. Defaults to `Breaker()`.
+    """
 
     def __post_init__(self) -> None:
         _check_kind("Policy.pick", (LeastLoad, RoundRobin, Random), self.pick)

@@ -1,13 +1,13 @@
-"""Callers tell each other which instances fail, so that not every caller has to find out itself.
+"""Shared outlier detection, so that not every caller has to discover a failing instance itself.
 
-An instance that fails a caller twice, without a success in between, is reported to all nodes by
-gossip (`_cluster/membership/health.py`). While two other nodes report an instance, a caller uses it
-only if no other is left. One report has no effect, because the network of its caller may be at
-fault.
+When an instance fails a caller twice with no success in between, the caller reports it to all nodes
+by gossip (`_cluster/membership/health.py`). While two other nodes are reporting an instance, a
+caller only uses it as a last resort. A single report has no effect, because the reporter's own
+network may be at fault.
 
-The nodes that report an instance continue to test it, as after any suspicion (`_pick.py`). A
-success ends the report. All others neither test nor report it, so the cost does not grow with their
-number. While nothing changes, reports cost nothing.
+The reporters keep probing the instance, as they do after any suspicion (`_pick.py`), and withdraw
+their report on success. Other nodes neither probe nor report it, so the cost doesn't grow with the
+cluster. Reports generate no traffic while nothing changes.
 """
 
 from __future__ import annotations
@@ -21,52 +21,54 @@ from microos.gossip.members import GossipMember
 from microos.router._pick import Candidate
 
 REPORTERS_MIN = 2
-"""Reports that are needed."""
+"""How many nodes must report an instance before others avoid it."""
 
 REPORT_MAX = 50.0
-"""A report ends this time after the last failure [s]. It is longer than any suspicion, so that a
-caller that continues to fail need not repeat its report."""
+"""Seconds after the last failure at which a report expires. This exceeds the longest suspicion, so
+a caller that keeps seeing failures doesn't have to repeat its report.
+"""
 
 INTERVAL = 10.0
-"""Time between an announcement and the next one [s]."""
+"""Seconds between announcements."""
 
 DELAY_PER_NODE = 0.02
 DELAY_MAX = 1.0
-"""The first announcement waits for a random time, at most 0.02 s × the number of nodes. So a few
-nodes report an instance that has failed all of them, and the others see that no more is needed."""
+"""The first announcement is delayed by a random time of up to 0.02 s per node. When an instance
+fails every caller, a few report it and the rest see that they don't need to.
+"""
 
 
 class FailureReports:
-    """The reports of this node and of all others."""
+    """Tracks the failure reports of this node and its peers."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._own: dict[int, tuple[Candidate, float]] = {}
-        """By hash of the instance: what this caller knows of it, and the end of the report [s]."""
+        """The candidate and expiry time of each of our reports, keyed by instance hash."""
         self._announced: Mapping[int, None] = {}
-        """Those that other nodes know."""
+        """The hashes that we have already gossiped."""
         self._others: Mapping[int, None] = {}
-        """Hashes of the instances that enough other nodes report."""
+        """The hashes of the instances that enough other nodes are reporting."""
         self._random = kernel.runtime.random("reports")
         self._delay = 0.0
-        """Longest delay of the first announcement [s]."""
+        """The maximum delay before the first announcement, in seconds."""
         self._is_scheduled = False
 
-    # The reports of others.
+    # Reports from other nodes.
 
     def read(self, members: Sequence[GossipMember]) -> None:
-        """Replace the reports of other nodes.
+        """Refresh the reports from other nodes.
 
         Args:
-            members: The live ones, without this node.
+            members: The live members, excluding this node.
         """
         self._delay = min(DELAY_MAX, DELAY_PER_NODE * len(members))
         reporters = Counter(hash for member in members for hash in health_of(member).failing)
         self._others = {hash: None for hash, n in reporters.items() if n >= REPORTERS_MIN}
 
     def failing(self, service: str, nodes: Sequence[str]) -> Mapping[str, None]:
-        """Return the nodes whose instances of a service fail, as only others know."""
+        """Return the nodes whose instances other nodes report as failing, but we don't."""
         if not self._others:
             return {}
         hashes = {node: _hash(service, node) for node in nodes}
@@ -76,10 +78,10 @@ class FailureReports:
             if hash in self._others and hash not in self._announced
         }
 
-    # The reports of this node.
+    # Reports from this node.
 
     def add(self, service: str, candidate: Candidate) -> None:
-        """Report an instance that has failed again, unless enough others do."""
+        """Report an instance that has failed repeatedly, unless enough other nodes already do."""
         hash = _hash(service, candidate.node_id)
         if hash in self._others and hash not in self._announced:
             return
@@ -93,7 +95,7 @@ class FailureReports:
         self._clock.call_at(time, self._announce)
 
     def _announce(self) -> None:
-        """Announce the current reports. Repeat this while there are any."""
+        """Gossip the current reports, and reschedule while there are any."""
         self._is_scheduled = False
         now = self._clock.now()
         self._own = {

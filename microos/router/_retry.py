@@ -1,4 +1,4 @@
-"""Retries: whether a failed call is repeated, after which pause, and its final error.
+"""Retry logic: whether to retry a failed call, how long to back off, and which error to raise.
 
 | was the call executed? | error | retried |
 |---|---|---|
@@ -7,20 +7,19 @@
 | partly | `RemoteError` with a transient root cause | only if the endpoint is idempotent |
 | yes, or rejected | all others | never |
 
-An instance *declines* a call if it is draining or lacks the endpoint. The call then moves to
-another instance at once, without cost to the budget, and at most once per instance. All other
-retries are limited by the number of attempts, the budget of the service and the deadline. A
-call that a lower layer has already retried is not retried again, so that retries do not
-multiply.
+An instance *declines* a call if it is draining or lacks the endpoint. Like gRPC's transparent
+retries, the call then moves to another instance immediately and free of charge, at most once per
+instance. All other retries are limited by the attempt count, the service's retry budget and the
+deadline. To avoid retry amplification, we don't retry a failure that a nested call already retried.
 
-The first retry is immediate if there is another instance. Later pauses are random, from 0 to
-min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.
+The first retry is immediate if there is an untried instance. Later ones wait for a random time
+between 0 and min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.
 
-An `UnavailableError` states that no handler started, and that must be true of all attempts.
-Otherwise the call ends with an earlier attempt's `RemoteError`, or with an `UncertainError`.
+`UnavailableError` promises that no handler started, and that must hold for every attempt. Otherwise
+the call raises an earlier attempt's `RemoteError`, or an `UncertainError`.
 
-Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al.,
-"Site Reliability Engineering" (2016), ch. 22, retries.
+Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al., "Site
+Reliability Engineering" (2016), ch. 22, retries.
 """
 
 from __future__ import annotations
@@ -45,21 +44,22 @@ RETRY_BACKOFF = Backoff(0.025, 1.0)
 NO_RETRIES = Retry(attempts=1)
 
 TRANSIENT = (UnavailableError, UncertainError, LeaseLostError)
-"""A handler that fails with one of these may succeed the next time."""
+"""A handler that failed with one of these may succeed on a retry."""
 
 
 class RetryState:
-    """The attempts of one logical call so far."""
+    """The attempt history of one logical call."""
 
     def __init__(self, retry: Retry | None, *, idempotent: bool, deadline: float) -> None:
         self._retry = retry or NO_RETRIES
         self._idempotent = idempotent
         self._deadline = deadline
         self.nodes: dict[str, bool] = {}
-        """Nodes already tried, each with whether it answered, even with an error. They are avoided
-        while there are others. If there are none, those that answered are preferred."""
+        """Maps each node tried so far to whether it responded, even with an error. Untried nodes
+        are preferred, followed by those that responded.
+        """
         self.drained: dict[str, None] = {}
-        """Nodes that have declined. They are not tried again."""
+        """Nodes that declined the call and won't be tried again."""
         self.last: MicroosError | None = None
         self.retries = 0
         self._uncertain: UncertainError | None = None
@@ -82,7 +82,7 @@ class RetryState:
         return self._idempotent and 1 + self.retries < self._retry.attempts
 
     def hedge(self, now: float, budget: RetryBudget) -> bool:
-        """Return whether a late request may be hedged. If so, count the hedge as a retry."""
+        """Return whether an overdue request may be hedged, counting it as a retry if so."""
         if not (self.has_spare_attempt and budget.take(now, self._retry.budget)):
             return False
         self.retries += 1
@@ -91,11 +91,11 @@ class RetryState:
     def next_delay(
         self, now: float, budget: RetryBudget, random: RandomSource, *, has_untried: bool
     ) -> float | None:
-        """Return how long to wait before the next attempt [s], or None if the call has failed.
+        """Return the seconds to wait before the next attempt, or None to give up.
 
         Args:
-            budget: Is charged for the retry.
-            has_others: Whether there is an instance that was not tried yet.
+            budget: The retry budget to charge.
+            has_untried: Whether any instance hasn't been tried yet.
         """
         error = self.last
         assert error is not None
@@ -116,22 +116,22 @@ class RetryState:
         return wait
 
     def may_repeat(self, error: MicroosError) -> bool:
-        """Return whether a retry after this error is safe and useful."""
+        """Return whether retrying after this error is both safe and useful."""
         if any(cause.facts.get("retried") for cause in _causes(error)):
             return False
         if never_started(error):
             return True
         cause = root_cause(error)
-        # If the callee had too little time, a later attempt has even less.
+        # If the callee ran out of time, a later attempt would have even less.
         timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
         had_no_time = timed_out and error._load is not None
         return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
 
     def final_error(self, error: MicroosError) -> MicroosError:
-        """Return the final error of the call.
+        """Return the error that the call as a whole should raise.
 
         Args:
-            error: Of the last attempt, or of the search for another instance.
+            error: The error from the last attempt, or from picking another instance.
         """
         uncertain = self._uncertain
         if uncertain is not None and never_started(error):
@@ -156,23 +156,23 @@ class RetryState:
 
 
 def never_started(error: BaseException) -> bool:
-    """Return whether an error states that no handler started."""
+    """Return whether an error guarantees that no handler started."""
     return isinstance(error, UnavailableError) or (
         isinstance(error, RejectedError) and lacks_endpoint(error)
     )
 
 
 def has_declined(error: MicroosError) -> bool:
-    """Return whether the instance has refused the call, and others may accept it."""
+    """Return whether the instance declined a call that another instance may accept."""
     return lacks_endpoint(error) or (
         isinstance(error, UnavailableError) and error.reason == "draining"
     )
 
 
 def lacks_endpoint(error: MicroosError) -> bool:
-    """Return whether the instance has refused the call because it lacks the endpoint.
+    """Return whether the instance rejected the call because it lacks the endpoint.
 
-    A handler may raise the same error itself, in which case the error has a load.
+    A handler can raise the same error itself, but then it carries a load report.
     """
     return (
         isinstance(error, RejectedError)
@@ -182,6 +182,6 @@ def lacks_endpoint(error: MicroosError) -> bool:
 
 
 def _retry_after(error: MicroosError) -> float:
-    """Return how long the callee asks to wait [s]. A negative number forbids a retry."""
+    """Return the callee's requested delay in seconds. A negative value forbids retrying."""
     found = error.facts.get("retry_after", 0.0)
     return float(found) if isinstance(found, int | float) else 0.0

@@ -1,10 +1,10 @@
-"""`node.router`: call endpoints, set routing policies, read statistics.
+"""`node.router`, which routes calls and exposes routing policies and statistics.
 
-There is no proxy and no control plane. Each caller routes by its own measurements and by the
-load that instances report with their answers. This state is local, so routing does not depend
-on any other node.
+There is no proxy or control plane. Each caller balances load using its own measurements and the
+load reports that instances attach to their responses. That state is local, so routing doesn't
+depend on any other node.
 
-A policy applies to a pattern of endpoints, and the most specific pattern wins:
+Policies apply to endpoint patterns, and the most specific pattern wins:
 
     payments.charge  >  payments.*  >  *
 """
@@ -37,7 +37,21 @@ from microos.router._view import EndpointView, ServiceView
 
 
 class Router(Handle):
-    """`node.router`."""
+    """The node's client-side load balancer, available as `node.router`.
+
+    It picks an instance for every call, retries failures where that is safe, and maintains the
+    circuit breakers. Its policies and statistics are local to this node.
+
+    Example:
+        >>> from microos.router import Policy, Retry
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc(idempotent=True)
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> node.router.apply("stock.*", Policy(retry=Retry(attempts=2)))
+        >>> await node.call(count, "book")
+        5
+    """
 
     def __init__(
         self,
@@ -65,18 +79,23 @@ class Router(Handle):
         self._caller = CallDispatcher(
             kernel, self._random, self._endpoint, middleware, timeout, executor
         )
-        # Registered after discovery, which must process the new members first.
+        # This must be registered after discovery's callback, whose results it reads.
         kernel.members.on_change(self._update_members)
 
     def apply(self, pattern: str, policy: Policy) -> None:
-        """Route all matching calls by `policy` from now on. Calls in flight keep their retries.
+        """Set the routing policy for this node's calls to the matching endpoints.
+
+        The most specific matching pattern wins. Calls already in flight keep their retry policy.
 
         Args:
-            pattern: `service.function`, `service.*` or `*`. Replaces the policy of this pattern.
+            pattern: `"service.function"`, `"service.*"` or `"*"`. Any existing policy for the same
+                pattern is replaced.
+            policy: The `Policy` to apply.
 
         Raises:
-            ValueError: The pattern is invalid.
-            LimitError: There are too many patterns.
+            ValueError: If the pattern is invalid.
+            TypeError: If `policy` is not a `Policy`.
+            LimitError: If there are too many patterns.
         """
         service, _, function = pattern.rpartition(".")
         if not (pattern == "*" or (service and function)) or "*" in service:
@@ -109,49 +128,58 @@ class Router(Handle):
         only: InstanceSelector | None = None,
         streams: CallerStreams | None = None,
     ) -> Coroutine[Any, Any, Any]:
-        """Call an endpoint on the most suitable instance; `await` it for the result.
+        """Return a coroutine that calls an endpoint on the best available instance.
 
         Args:
-            contract: The endpoint: its name, encoding and defaults.
-            arguments: Positional arguments of the handler.
-            timeout: For all attempts together [s]; inf: none. Default: the contract's, else the
-                node's. Within a handler, the handler's deadline limits it.
-            key: Calls with the same key go to the same instance while it is usable.
-            only: The instances that may be called. Default: all.
-            streams: The streams of the call. It returns when they have ended.
+            contract: The endpoint's name, encoding and defaults.
+            arguments: The handler's positional arguments.
+            timeout: Seconds allowed for all attempts combined, or `inf` for no limit. Defaults to
+                the contract's timeout and then the node's. Inside a handler, it is capped by the
+                handler's deadline.
+            key: An affinity key. Calls with equal keys go to the same instance while it is usable.
+            only: Restricts which instances may be called.
+            streams: The call's streams. The call only returns once they have ended.
 
         Raises:
-            NoMemberError: `unknown_service`, `none_usable`.
-            CircuitOpenError: All circuits are open. The fact `retry_after` is the seconds to wait.
-            UnavailableError: The call was not executed; `deadline`, `draining` and others.
-            UncertainError: The call may have been executed; `deadline`, `connection_lost`.
-            RejectedError: The callee refused the arguments or the caller.
-            RemoteError: The handler raised an exception.
-            ValueError: The name has no service, or the timeout is not positive.
+            NoMemberError: If no instance is available (`unknown_service` or `none_usable`).
+            CircuitOpenError: If every circuit is open. Its `retry_after` fact is in seconds.
+            UnavailableError: If the call wasn't executed (`deadline`, `draining` and others).
+            UncertainError: If the call may have been executed (`deadline` or `connection_lost`).
+            RejectedError: If the callee rejected the arguments or denied the caller.
+            RemoteError: If the handler raised an exception.
+            ValueError: If the name has no service part, or the timeout isn't positive.
         """
         return self._caller.call(contract, arguments, timeout, key, only, streams)
 
     def select(
         self, service: str, *, key: str | None = None, after: Choice | None = None
     ) -> Choice:
-        """Choose an instance for a request that the program itself sends, for example over HTTP.
+        """Choose an instance for a request that you send yourself, for example over HTTP.
 
-            with node.router.select("billing") as instance:
-                response = httpx.get(f"{instance.url}/invoices")
-
-        The duration of the block and its exception count as those of a call. The policy is that of
-        `SERVICE.*`. `Choice.instances` has all instances, the best one first.
+        Use the result as a context manager around the request. The block's duration and any
+        exception feed into load balancing and circuit breaking just as a call's do, under the
+        policy for `SERVICE.*`.
 
         Args:
-            service: Its name.
-            key: Requests with the same key go to the same instance while it is usable.
-            after: The failed choice of the same request. Another instance is chosen if there is
-                one, and the retry counts against the budget of the service.
+            service: The service name.
+            key: An optional affinity key. Requests with the same key go to the same instance while
+                it is usable.
+            after: To retry a request, pass the `Choice` that failed. Another instance is chosen if
+                there is one, and the retry is charged to the service's retry budget.
+
+        Returns:
+            A `Choice`, whose `instances` attribute also lists the alternatives, best first.
 
         Raises:
-            NoMemberError: No instance is known.
-            CircuitOpenError: The circuits of all instances are open.
-            UnavailableError: `retries`: the policy allows no further retry.
+            NoMemberError: If the service has no known instance.
+            CircuitOpenError: If every instance's circuit is open.
+            UnavailableError: With reason `retries`, if the policy allows no further retry.
+
+        Example:
+            >>> node.discovery.announce("billing", port=8080)
+            >>> with node.router.select("billing") as instance:
+            ...     print(f"{instance.url}/invoices")
+            http://127.0.0.1:8080/invoices
         """
         endpoint, now = self._endpoint(f"{service}.*"), self._clock.now()
         earlier = () if after is None else (*after._earlier, after)
@@ -173,22 +201,22 @@ class Router(Handle):
         tried = {choice.instance.node: False for choice in earlier}
         only = endpoint.view.select(None, key, {}, self._random)
         best = endpoint.choose(now, key=key, only=only, tried=tried, drained={})
-        assert best is not None  # None only follows instances that have declined.
+        assert best is not None  # It can only be None if instances have declined.
         return Choice(endpoint, best, self._clock, earlier)
 
     def explain(self, endpoint: str) -> tuple[Ranked, ...]:
-        """Return the instances of an endpoint, the best one first, with reasons for their ranks.
+        """Return an endpoint's instances, best first, with the reasons for their ranking.
 
         Args:
-            endpoint: `SERVICE.FUNCTION`, or `SERVICE.*` for requests of programs.
+            endpoint: `"service.function"`, or `"service.*"` for requests made through `select`.
 
         Raises:
-            ValueError: The name has no service or no function.
+            ValueError: If the name lacks a service or function part.
         """
         return tuple(row.ranked for row in rank(self._endpoint(endpoint), self._clock.now()))
 
     def statistics(self) -> RouterStatistics:
-        """Return the figures of all called endpoints, and of the instances of their services."""
+        """Return statistics for the endpoints that this node has called, and their instances."""
         now = self._clock.now()
         return RouterStatistics(
             endpoints=tuple(
@@ -203,10 +231,10 @@ class Router(Handle):
         )
 
     def _split(self, splits: Mapping[str, Mapping[str, float]]) -> None:
-        """Split the calls of some services between their instances, and of no others.
+        """Replace all traffic splits.
 
         Args:
-            splits: The shares of each split by its name, as `TrafficSplit` takes them.
+            splits: The shares of each split, keyed by name, in the form that `TrafficSplit` takes.
         """
         before, self._splits = self._splits, {}
         for name, shares in splits.items():
@@ -222,18 +250,19 @@ class Router(Handle):
         return tuple(sorted(found, key=lambda split: split.priority))
 
     def _outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
-        """Return the recent attempts of this node by the name of a split, and by its rules."""
+        """Return this node's recent outcomes, keyed by split name and then by rule."""
         return {name: split.outcomes for name, split in self._splits.items()}
 
     # Services and endpoints.
 
     def _update_members(self) -> None:
-        """Update the instances of all services, after a change of the members."""
+        """Refresh every service's instances after a membership change."""
         for name in self._discovery.services():
             self._known[name] = None
         while len(self._known) > limits.ROUTER_SERVICES:
             del self._known[next(iter(self._known))]
-        # Every live node may be a caller. Simulations show no harm from ten times too many.
+        # Assume that every live node is a caller. In simulations, a tenfold overestimate does no
+        # harm.
         alive = [
             member for member in self._kernel.members.all() if member.state is MemberState.ALIVE
         ]
@@ -258,10 +287,10 @@ class Router(Handle):
         )
 
     def _endpoint(self, name: str) -> EndpointView:
-        """Return the view of an endpoint; create it at the first call.
+        """Return an endpoint's view, creating it on first use.
 
         Raises:
-            ValueError: The name has no service or no function.
+            ValueError: If the name lacks a service or function part.
         """
         endpoint = self._endpoints.get(name)
         if endpoint is not None:
@@ -287,7 +316,7 @@ class Router(Handle):
         return endpoint
 
     def _evict_idle_endpoint(self) -> None:
-        """Remove an idle endpoint if the limit is reached."""
+        """Evict an idle endpoint if the table is full."""
         if len(self._endpoints) < limits.ROUTER_ENDPOINTS:
             return
         idle = next((e for e in self._endpoints.values() if not e.in_progress), None)
@@ -302,7 +331,7 @@ class Router(Handle):
             del self._services[idle.view.service]
 
     def _policy(self, name: str) -> Policy:
-        """Return the policy of the most specific pattern that matches."""
+        """Return the policy for the most specific matching pattern."""
         patterns = (name, name.rpartition(".")[0] + ".*", "*")
         return next(self._policies[p] for p in patterns if p in self._policies)
 

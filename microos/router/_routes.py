@@ -1,20 +1,19 @@
-"""`node.routes`: split the calls of a service between its versions, to try out a new one.
+"""`node.routes`: cluster-wide traffic splitting for canary releases.
 
     await node.routes.split("orders", {"1.9": 0.1})
 
-`{"region=eu": 0.1}` does the same for the instances with a label. The service `orders@tenant=acme`
-stands for the calls with this metadata. `router/_split.py` chooses the instances for a call.
+`{"region=eu": 0.1}` splits by label instead, and the name `orders@tenant=acme` applies only to
+calls with that metadata. All splits are stored in one config document, which every node watches,
+and `router/_split.py` applies them to each call.
 
-The splits are one document of the config, which every node follows.
+A failing canary is rolled back automatically. While a split exists, one node polls the others every
+second for their recent call and error counts, and sets a version's share to 0 if
 
-A new version that fails is taken back. While there is a split, one node asks all others every
-second how many calls of each version have failed lately. A version gets a share of 0 if
-
-- it was called at least 20 times, and so were the other versions,
+- both it and the other versions have received at least 20 calls,
 - its error rate is at least 5 percentage points above theirs, and
-- the difference is larger than 3 standard errors, so chance does not explain it.
+- the difference exceeds 3 standard errors (a two-proportion z-test).
 
-That node is the one with the lowest id. If it dies, the next one continues.
+The live member with the lowest node ID does this, so the next one takes over if it dies.
 """
 
 from __future__ import annotations
@@ -40,38 +39,50 @@ from microos.router._split import SplitOutcomes
 DOCUMENT, NAMESPACE = "routes", "microos"
 
 OUTCOMES = "microos.outcomes"
-"""Endpoint of every node: returns `Router._outcomes()`."""
+"""The internal endpoint on which every node serves `Router._outcomes()`."""
 
 INTERVAL = 1.0
-"""Time between two comparisons of the versions [s]."""
+"""Seconds between canary analyses."""
 
 RESPONSE_TIMEOUT = 0.5
-"""[s]"""
+"""Seconds to wait for each node's outcomes."""
 
 CALLS_MIN = 20
 DIFFERENCE_MIN = 0.05
 DEVIATIONS_MIN = 3.0
 
 Splits = dict[str, dict[str, float]]
-"""The share of the calls by service with its conditions, and by version or label."""
+"""Traffic shares, keyed by service name (with any conditions) and then by version or label."""
 
 
 class CanaryRolledBack(msgspec.Struct, frozen=True):
-    """A version gets no more calls, because they fail more often than those of other versions."""
+    """A version's traffic share was set to 0 because its error rate exceeded that of the others."""
 
     _logged_as = ("warning", "version_failed")
 
     service: str
     version: str
-    """Or a label, as `NAME=VALUE`."""
+    """The version, or a label as `NAME=VALUE`."""
     error_rate: float
-    """Of its recent calls. Range 0..1."""
+    """The fraction of its recent calls that failed."""
     others: float
-    """Error rate of the other versions."""
+    """The error rate of the other versions."""
 
 
 class Routes(Handle):
-    """`node.routes`."""
+    """Cluster-wide traffic splits for canary releases, available as `node.routes`.
+
+    If a version that has a share of the traffic fails significantly more often than the others, its
+    share is automatically set to 0.
+
+    Example:
+        >>> await node.routes.split("orders", {"1.9": 0.1})
+        >>> node.routes.all()
+        {'orders': {'1.9': 0.1}}
+        >>> await node.routes.split("orders", {})
+        >>> node.routes.all()
+        {}
+    """
 
     def __init__(self, kernel: Kernel, router: Router, config: Config) -> None:
         self._kernel = kernel
@@ -83,31 +94,36 @@ class Routes(Handle):
         kernel.tasks.on_start(self._run)
 
     def all(self) -> Splits:
-        """Return all splits: the share of the calls by service, and by version or label. No I/O."""
+        """Return all splits as `{service: {version or label: share}}`, from local state."""
         return _parse_splits(self._config.get(DOCUMENT, namespace=NAMESPACE))
 
     async def split(
         self, service: str, shares: Mapping[str, float], *, timeout: float = 5.0
     ) -> None:
-        """Send a share of a service's calls to some of its versions, and the rest to the others.
+        """Send a share of a service's traffic to certain versions, and the rest to the others.
 
-        Calls with the same `key` go to the same version. Calls that select a version, a node or
-        labels are not split. If the chosen version has no usable instance, another one is called.
-        Earlier splits are versions of the document `routes` in the config namespace `microos`.
+        Calls with the same `key` always go to the same version, and calls that explicitly select a
+        version, node or labels aren't split. If the chosen version has no usable instance, the call
+        goes to another version. Earlier splits remain in the history of the `routes` document in
+        the `microos` config namespace.
+
+        If you cancel this method, the change may still take effect.
 
         Args:
-            service: Its name. `orders@tenant=acme` splits only calls with this metadata. More
-                conditions are separated by commas. The split with most conditions counts.
-            shares: By version or by label, 0..1 each and at most 1 together, such as
-                `{"1.9": 0.1}` or `{"region=eu": 0.0}`. With 0, an instance gets no calls while
-                others are usable. If several shares apply to an instance, the lowest one counts.
-                Empty: end the split.
-            timeout: Longest wait for the change to be committed [s].
+            service: The service name. Use `"orders@tenant=acme"` to split only the calls with that
+                metadata, and commas to separate several conditions. If several splits match a call,
+                the one with the most conditions applies.
+            shares: Maps versions or labels to fractions that add up to at most 1, such as `{"1.9":
+                0.1}` or `{"region=eu": 0.0}`. An instance with a share of 0 receives no calls while
+                others are usable, and if several shares match an instance, the lowest applies. An
+                empty mapping removes the split.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ValueError: A share is outside 0..1, they are more than 1 together, or a condition has
-                no value.
-            NoQuorumError, UncertainError: As of `node.config.set`.
+            ValueError: If a share is not between 0 and 1, the shares add up to more than 1, or a
+                condition has no value.
+            NoQuorumError: If no quorum is available. Nothing was changed.
+            UncertainError: If the change may or may not have been committed.
         """
         require_str("service", service)
         _, has_conditions, conditions = service.partition("@")
@@ -128,7 +144,7 @@ class Routes(Handle):
         await self._value.update(change, timeout=timeout)
 
     async def _run(self) -> None:
-        """Apply the splits, and take back versions that fail."""
+        """Keep the router's splits up to date, and roll back failing canaries."""
         async with self._config.watch(DOCUMENT, namespace=NAMESPACE) as states:
             while True:
                 wait = INTERVAL if self.all() else inf
@@ -139,7 +155,7 @@ class Routes(Handle):
                     await self._compare()
 
     def _is_canary_judge(self) -> bool:
-        """Return whether this node compares the versions."""
+        """Return whether this node is responsible for canary analysis."""
         members = self._kernel.members.all()
         alive = [m.node_id for m in members if m.state is MemberState.ALIVE and not m.is_client]
         return min(alive, default="") == self._kernel.node_id
@@ -148,7 +164,7 @@ class Routes(Handle):
         return encode(self._router._outcomes())
 
     async def _compare(self) -> None:
-        """Ask all nodes for the outcomes of their calls; take back the versions that fail."""
+        """Collect call outcomes from all nodes, and roll back the versions that are failing."""
         responses, _ = await call_all(
             self._kernel, OUTCOMES, b"", dict[str, dict[str, SplitOutcomes]], RESPONSE_TIMEOUT
         )
@@ -171,20 +187,20 @@ class Routes(Handle):
         reduced = {**shares, version: 0.0}
 
         def change(splits: Splits) -> Splits:
-            # The split may have changed meanwhile. Then the next comparison decides.
+            # If the split has changed in the meantime, leave it to the next analysis.
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:
             splits = await self._value.update(change, timeout=INTERVAL)
         except MicroosError:
-            return  # The next comparison tries again.
+            return  # The next analysis will try again.
         if splits.get(service) == reduced:
             note = CanaryRolledBack(service, version, _error_rate(tried), _error_rate(others))
             self._kernel.runtime.observe("router", note)
 
 
 def has_higher_error_rate(tried: SplitOutcomes, others: SplitOutcomes) -> bool:
-    """Return whether a version fails clearly more often than the others."""
+    """Return whether a version's error rate is significantly higher than the others'."""
     if min(tried.calls, others.calls) < CALLS_MIN:
         return False
     difference = _error_rate(tried) - _error_rate(others)
@@ -206,7 +222,7 @@ def _sum(all_outcomes: Iterable[SplitOutcomes]) -> SplitOutcomes:
 
 
 def _parse_splits(value: Any) -> Splits:
-    """Return the splits in a config value. Others than this module may have written it."""
+    """Parse the splits from a config value, which anyone may have written."""
     try:
         return msgspec.convert(value or {}, Splits)
     except msgspec.ValidationError:

@@ -1,4 +1,4 @@
-"""Restrict a call to some instances of a service: one node, one version, or certain labels."""
+"""Selectors, which restrict a call to the instances with a given node, version or labels."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from microos._base.arguments import require_str
 from microos.discovery._discovery import Instance
 
 Fallback = Literal["none", "any"]
-"""The instances that may be called if no selected one is usable."""
+"""What to do if no selected instance is usable: fail (`"none"`) or call `"any"` other instance."""
 
 
 class InstanceSelector(msgspec.Struct, frozen=True):
-    """The properties that an instance must have.
+    """The criteria that an instance must match.
 
     Raises:
-        TypeError: One of them is not a text.
+        TypeError: If a criterion is not a string.
     """
 
     node: str | None = None
-    """Name or id of its node."""
+    """A node name or ID."""
     version: str | None = None
     labels: Mapping[str, str] = {}
     without: tuple[InstanceSelector, ...] = ()
-    """Selections that must not include it."""
+    """Instances that match any of these selectors are excluded."""
     fallback: InstanceSelector | None = None
-    """Selects others if none of these instances is usable. None: the call fails."""
+    """The selector to use if no matching instance is usable, or None to fail the call."""
     keeps_retries: bool = False
-    """Whether retries stay with these instances. Otherwise they use the fallback once all of these
-    were tried."""
+    """Whether retries stay on the matching instances, rather than moving to the fallback once all
+    of them have been tried.
+    """
 
     def __post_init__(self) -> None:
         if self.node is not None:
@@ -46,7 +47,7 @@ class InstanceSelector(msgspec.Struct, frozen=True):
             require_str(f"the label {name!r}", value)
 
     def includes(self, instance: Instance) -> bool:
-        """Return whether the instance has all these properties."""
+        """Return whether the instance matches every criterion."""
         return (
             (self.node is None or self.node in (instance.name, instance.node))
             and (self.version is None or self.version == instance.version)
@@ -63,17 +64,17 @@ class InstanceSelector(msgspec.Struct, frozen=True):
 
 
 ANY = InstanceSelector()
-"""All instances."""
+"""Matches every instance."""
 
 
 def select(
     node: str | None, version: str | None, labels: Mapping[str, str] | None, fallback: Fallback
 ) -> InstanceSelector | None:
-    """Return the selection of a call, or None if it may go to all instances.
+    """Build a selector from a call's options, or return None if the call is unrestricted.
 
     Raises:
-        TypeError: A property is not a text.
-        ValueError: The fallback is unknown.
+        TypeError: If a criterion is not a string.
+        ValueError: If `fallback` is invalid.
     """
     if fallback not in ("none", "any"):
         raise ValueError(f"fallback must be 'none' or 'any'; found {fallback!r}")

@@ -1,19 +1,19 @@
-"""A split of the calls of a service between its instances, for example to try out a version.
+"""Weighted traffic splitting between a service's instances, as used for canary releases.
 
-    Split("orders", {"1.9": 0.1})                  a tenth of the calls go to version 1.9
-    Split("orders", {"region=eu": 0.0})            none go to instances with this label
-    Split("orders@tenant=acme", {"1.9": 1.0})      all calls with this metadata go to 1.9
+    TrafficSplit("orders", {"1.9": 0.1})                10% of calls go to version 1.9
+    TrafficSplit("orders", {"region=eu": 0.0})          none go to instances with this label
+    TrafficSplit("orders@tenant=acme", {"1.9": 1.0})    all calls with this metadata go to 1.9
 
-Several splits and shares can apply to the same call:
+When several splits or shares apply to the same call:
 
-- Of the splits whose conditions (after the `@`) a call meets, the one with most conditions counts,
-  and of several the first by name.
-- If an instance has several shares, the lowest one counts. So a share of 0 always excludes it.
-- Instances without a share get the rest of the calls.
-- If no chosen instance is usable, another one gets the call. Those with a share of 0 come last.
+- The matching split with the most conditions (after the `@`) wins, and ties are broken by name.
+- An instance that matches several shares gets the lowest, so a share of 0 always excludes it.
+- Instances that match no share receive the remaining traffic.
+- If no chosen instance is usable, the call goes to another; those with a share of 0 come last.
 
-The hash of service and key decides, so a key gets the same instances on all nodes and after
-restarts. Calls without a key are split at random. A larger share keeps the keys of the smaller one.
+Keyed calls are assigned by a hash of the service and key, so a key maps to the same instances on
+every node and across restarts, and stays with a version as its share grows. Calls without a key are
+assigned at random.
 """
 
 from __future__ import annotations
@@ -29,33 +29,32 @@ from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
 
 HALF_LIFE = 30.0
-"""Time after which outcomes count half [s]. They are halved in steps."""
+"""Outcome counts are halved once per this many seconds."""
 
 HASH_RANGE = 1 << 64
-"""Number of values of a key's hash."""
+"""The number of possible key hashes."""
 
 
 class SplitOutcomes(msgspec.Struct, array_like=True):
-    """The attempts on the instances with one share."""
+    """Decaying call and error counts for the instances that match one rule."""
 
     calls: float = 0.0
     errors: float = 0.0
 
 
 class TrafficSplit:
-    """One split, with the outcomes that this node has seen since it applies.
+    """One traffic split, and the outcomes that this node has seen since it took effect.
 
     Args:
-        name: Of the service. It may be followed by conditions: `NAME@KEY=VALUE,KEY=VALUE`.
-        shares: The share of the calls by version, or by label as `KEY=VALUE`. Each 0..1, at most 1
-            together.
+        name: The service name, optionally with conditions: `NAME@KEY=VALUE,KEY=VALUE`.
+        shares: Maps versions, or labels as `KEY=VALUE`, to fractions that add up to at most 1.
     """
 
     def __init__(self, name: str, shares: Mapping[str, float]) -> None:
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.priority = -len(self._conditions), name
-        """The lowest one comes first."""
+        """A sort key; the lowest takes precedence."""
         self.shares = dict(sorted(shares.items()))
         self._rules = {
             rule: InstanceSelector(labels=dict([_parse_pair(rule)]))
@@ -63,18 +62,18 @@ class TrafficSplit:
             else InstanceSelector(version=rule)
             for rule in sorted(self.shares, key=self.shares.__getitem__)
         }
-        """The instances that have each share, the lowest share first."""
+        """The selector for each rule, lowest share first."""
         excluded = tuple(found for rule, found in self._rules.items() if not shares[rule])
         others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
         self._chosen: dict[str, InstanceSelector] = {}
-        """The instances by rule, without those to which a lower share applies."""
+        """The same selectors, excluding instances that match a rule with a lower share."""
         lower: tuple[InstanceSelector, ...] = ()
         for rule, found in self._rules.items():
             self._chosen[rule] = msgspec.structs.replace(found, without=lower, fallback=others)
             lower = (*lower, found)
         self._rest = InstanceSelector(without=lower, fallback=others)
         self.outcomes: dict[str, SplitOutcomes] = {}
-        """By rule. Those of instances without one have the key ``""``."""
+        """Keyed by rule, with an empty string for the instances that match none."""
         self._halved_at = 0.0
 
     def applies(self, metadata: Mapping[str, str]) -> bool:
@@ -85,7 +84,7 @@ class TrafficSplit:
         return all(found.get(key) == value for key, value in self._conditions)
 
     def choose(self, key: str | None, random: RandomSource) -> InstanceSelector:
-        """Return the instances for one call."""
+        """Return the selector for one call."""
         point = (
             random.random() if key is None else u64(f"{self.service}:{key}".encode()) / HASH_RANGE
         )
@@ -96,15 +95,15 @@ class TrafficSplit:
         return self._rest
 
     def rule(self, instance: Instance) -> str:
-        """Return the version or label whose share applies to an instance, or an empty text."""
+        """Return the version or label whose share applies to an instance, or an empty string."""
         return next((rule for rule, found in self._rules.items() if found.includes(instance)), "")
 
     def share(self, rule: str) -> float:
-        """Return the share of a rule. All instances without one have the rest together."""
+        """Return a rule's share. The instances that match no rule share the remainder."""
         return self.shares.get(rule, 1.0 - sum(self.shares.values()))
 
     def count(self, instance: Instance, now: float, *, failed: bool) -> None:
-        """Count an attempt."""
+        """Record the outcome of an attempt."""
         if now - self._halved_at > HALF_LIFE:
             for each in self.outcomes.values():
                 each.calls, each.errors = each.calls / 2, each.errors / 2

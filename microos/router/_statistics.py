@@ -1,4 +1,4 @@
-"""Statistics of the router, counted since the start of the node."""
+"""Router statistics, counted since the node started."""
 
 from collections.abc import Mapping
 
@@ -6,34 +6,65 @@ import msgspec
 
 
 class EndpointStatistics(msgspec.Struct, frozen=True):
-    """The calls of this node to one endpoint."""
+    """Counters for this node's calls to one endpoint.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> await node.call(count, "book")
+        5
+        >>> node.router.statistics().endpoints
+        (EndpointStatistics(endpoint='stock.count', calls=1, success=1, error=0, retries=0),)
+    """
 
     endpoint: str
     calls: int
-    """Logical calls started. Cancelled ones and those in flight are neither success nor error."""
+    """The number of calls started, including those that were cancelled or are still in flight."""
     success: int
     error: int
     retries: int
-    """Attempts beyond the first, including hedges and those after an instance declined."""
+    """The number of attempts beyond the first, including hedges and declined calls that moved
+    on.
+    """
 
 
 class InstanceStatistics(msgspec.Struct, frozen=True):
-    """One instance, as this node sees it."""
+    """The state of one instance, as seen by this node's router.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> await node.call(count, "book")
+        5
+        >>> (instance,) = node.router.statistics().instances
+        >>> instance.in_flight, instance.breakers
+        (0, {'stock.count': 'closed'})
+    """
 
     service: str
     node: str
     in_flight: int
-    """Attempts of this node in flight."""
+    """How many attempts this node has in flight to the instance."""
     suspect: bool
-    """Whether it is avoided: it failed, is late, is draining, or gossip suspects it."""
+    """Whether it is being avoided because it failed, is slow or draining, or gossip suspects it."""
     breakers: Mapping[str, str]
-    """By endpoint called there: `closed`, `open` or `half_open`."""
+    """The circuit state (`closed`, `open` or `half_open`) of each endpoint called on it."""
 
 
 class RouterStatistics(msgspec.Struct, frozen=True):
-    """All calls of one node."""
+    """A snapshot of a node's outgoing calls, as returned by `Router.statistics`.
+
+    Example:
+        >>> statistics = node.router.statistics()
+        >>> sum(endpoint.error for endpoint in statistics.endpoints)
+        0
+    """
 
     endpoints: tuple[EndpointStatistics, ...]
-    """Sorted by name."""
+    """The endpoints that this node has called, sorted by name."""
     instances: tuple[InstanceStatistics, ...]
-    """Of the called services, sorted by service and node."""
+    """The instances of the called services, sorted by service and node ID."""

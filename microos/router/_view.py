@@ -1,11 +1,11 @@
 """This node's view of the services that it calls.
 
-    View                 one service: its instances, their load, the retry budget
-     └─ EndpointView     one endpoint: its policy, circuit breakers, latency and figures
-         └─ Attempt      one request to one instance
+    ServiceView          one service: its instances, their load, and the retry budget
+     └─ EndpointView     one endpoint: its policy, circuit breakers, latency and statistics
+         └─ CallAttempt  one request to one instance
 
-An attempt reports its outcome to the pick and to the circuit breaker itself. A breaker that
-is ordinary middleware would miss the timeouts of the middleware outside it (moleculer#1202).
+An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
+were ordinary middleware, it would miss timeouts imposed further out (moleculer#1202).
 """
 
 from __future__ import annotations
@@ -39,75 +39,75 @@ from microos.router._split import TrafficSplit
 from microos.rpc.messages import LoadReport
 
 OVERLOAD_WEIGHT = 0.5
-"""Weight of the refusal by an overloaded instance, compared with a failure."""
+"""The weight of an overload rejection, relative to an ordinary failure."""
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0
-"""A request is late after 0.1 s + 4 × the usual latency, or after half of its timeout."""
+"""A request is hedged after 0.1 s + 4 × the mean latency, or half its timeout if that is less."""
 
 WARNING_SHARE = 0.5
-"""Share of the calls for which an instance with a warning is considered."""
+"""The fraction of calls for which an instance with a health warning is considered."""
 
 NAMES_MAX = 8
-"""Maximum number of endpoints listed in an error message."""
+"""The maximum number of names listed in an error message."""
 
 COMPARED_MAX = 256
-"""With more names, no similar one is searched, because `difflib` would take too long."""
+"""Don't suggest a similar name among more than this many, because `difflib` would be too slow."""
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
 
 THROTTLING_REASONS = ("pending", "rate_limit", "shed")
-"""Reasons of an `OverloadedError` that say nothing about the health of an instance."""
+"""`OverloadedError` reasons that say nothing about the instance's health."""
 
 UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
-"""Errors of a handler that are about other nodes: those of a key, or of a service that it calls."""
+"""Handler errors that concern other nodes, such as a key's replicas or a downstream service."""
 
 SHED_WAIT = 0.1
-"""How long an instance is avoided that has refused a call for its load [s]."""
+"""Seconds for which we avoid an instance after it sheds a call."""
 
 
 class LocalityPreference(NamedTuple):
-    """The usable instances near this node."""
+    """The usable instances in this node's region and zone, for zone-aware routing."""
 
     region: Mapping[str, None]
-    """Those in its region. If its zone names no region, all."""
+    """The instances in our region, or all of them if our zone doesn't name a region."""
     zone: Mapping[str, None]
-    """Those in its zone."""
+    """The instances in our zone."""
     share: float
-    """Share of the calls that stay in the zone. 0..1."""
+    """The fraction of calls that stay in the zone."""
 
 
 NO_NODES: Mapping[str, None] = MappingProxyType({})
 
 
 class ServiceView:
-    """One service."""
+    """The routing state for one service."""
 
     def __init__(self, service: str, caller: str, random: RandomSource) -> None:
         self.service = service
         self.pool = LoadBalancer(caller, random)
         self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
-        """By node."""
+        """Keyed by node ID."""
         self.unhealthy: dict[str, str] = {}
-        """The health of the instances whose checks do not all pass, by node."""
+        """The health of each instance with a failing or warning check, keyed by node ID."""
         self.endpoints: dict[str, EndpointView] = {}
-        """By name."""
+        """Keyed by endpoint name."""
         self.was_known = False
-        """Whether an instance was ever known."""
+        """Whether we have ever seen an instance of the service."""
         self.services: Collection[str] = ()
         """The names of all services that this node has seen."""
         self.reason: Callable[[], str] = str
-        """Returns why this node cannot serve, such as that it has found no cluster."""
+        """Returns why this node isn't ready, for example because it hasn't found a cluster."""
         self.failing: Mapping[str, None] = {}
-        """Nodes whose instances fail, as several other nodes report."""
+        """The nodes whose instances several other nodes report as failing."""
         self.zone = ""
-        """Of this node. Empty: it has none."""
+        """This node's zone, or an empty string if it has none."""
         self.near: LocalityPreference | None = None
-        """None: the zones of the instances do not matter."""
+        """None if zones make no difference to routing."""
         self.splits: tuple[TrafficSplit, ...] = ()
-        """How the calls are split between instances. The first that applies to a call counts."""
+        """The service's traffic splits, in order of precedence."""
 
     def sync(
         self,
@@ -121,10 +121,9 @@ class ServiceView:
         """Replace the instances and the estimated number of callers.
 
         Args:
-            failing: Nodes whose instances fail, as several other nodes report.
-            zone: Of this node.
-            callers_in_zone: Of the callers in its region, the share in this zone. Above 0, at
-                most 1.
+            failing: The nodes whose instances several other nodes report as failing.
+            zone: This node's zone.
+            callers_in_zone: The fraction of the region's callers that are in this zone, in (0, 1].
         """
         self.failing, self.zone = failing, zone
         self.near = (
@@ -143,13 +142,13 @@ class ServiceView:
         removed = self.pool.sync(
             [(i.node, i.state != "alive" or i.node in failing) for i in instances]
         )
-        # The failures of an unreachable instance say nothing about one that can be reached again.
+        # Failures from while an instance was unreachable say nothing about it now.
         self.pool.reset_failures(returned)
         for endpoint in self.endpoints.values():
             endpoint.sync([*removed, *returned])
 
     def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
-        """Return the split for calls with this metadata, or None if only the load decides."""
+        """Return the traffic split that applies to calls with this metadata, if any."""
         return next((split for split in self.splits if split.applies(metadata)), None)
 
     def select(
@@ -159,7 +158,7 @@ class ServiceView:
         metadata: Mapping[str, str],
         random: RandomSource,
     ) -> InstanceSelector | None:
-        """Return the instances for a call: those that it selects, or those of a split."""
+        """Combine a call's own selector with any traffic split that applies to it."""
         split = self.matching_split(metadata)
         if split is None or (only is not None and only.fallback is not ANY):
             return only
@@ -181,11 +180,13 @@ class ServiceView:
 def _locality_preference(
     instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers: float
 ) -> LocalityPreference | None:
-    """Return the instances near the nodes of a zone, and how many calls stay in the zone.
+    """Work out which instances are local to a zone, and how much traffic should stay there.
 
-    Calls leave the region only if it has no usable instance. Within the region, all calls stay in
-    the zone if its share of the instances is at least its share of the callers. Otherwise, the part
-    for which its instances are missing goes to other zones. Source: Envoy, zone aware routing.
+    Calls only leave the region if it has no usable instance. Within the region, they all stay in
+    the zone as long as its share of the instances is at least its share of the callers; otherwise
+    the excess spills over to other zones.
+
+    Source: Envoy, zone-aware routing.
     """
     usable = [
         i
@@ -200,17 +201,17 @@ def _locality_preference(
 
 
 def _suggestion(name: str, names: Collection[str]) -> str:
-    """Return `did you mean …?` with the most similar of these names; empty if none is similar."""
+    """Return a "did you mean …?" hint for the closest match, or an empty string."""
     if len(names) > COMPARED_MAX:
         return ""
-    from difflib import get_close_matches  # Imported here because it is needed rarely.
+    from difflib import get_close_matches  # Rarely needed, so imported lazily.
 
     close = get_close_matches(name, names, 1)
     return f"did you mean {close[0]!r}?" if close else ""
 
 
 class EndpointView:
-    """One endpoint."""
+    """The routing state for one endpoint."""
 
     def __init__(
         self,
@@ -225,12 +226,12 @@ class EndpointView:
         self.pace = EndpointLatency()
         self.calls = self.successes = self.errors = self.retries = 0
         self.in_progress = 0
-        """Logical calls in flight."""
+        """The number of logical calls in flight."""
         self.last_failure = ""
-        """Why an instance has failed last."""
+        """The most recent failure message, for use in `CircuitOpenError`."""
         self._function = name.rpartition(".")[2]
         self._unimplemented: dict[str, Instance] = {}
-        """Instances without the endpoint, by node, as announced when they refused a call."""
+        """Instances that lack the endpoint, as announced when they rejected a call, by node ID."""
         self.candidates = self._find_candidates()
         """The instances that may have the endpoint. Read-only."""
         self._random = random
@@ -240,7 +241,7 @@ class EndpointView:
         self._pick = self._new_pick()
 
     def set_policy(self, policy: Policy) -> None:
-        """Route by `policy` from now on. If its breaker differs, all circuits start closed."""
+        """Switch to `policy`. If its breaker settings differ, all circuits are reset to closed."""
         before, self.policy = self.policy, policy
         if policy.breaker != before.breaker:
             self.circuits = self._new_circuits()
@@ -267,20 +268,20 @@ class EndpointView:
     def _find_candidates(self) -> tuple[Candidate, ...]:
         """Return the instances that may have the endpoint.
 
-        These are the ones that announce it. If no instance does, the endpoint may be internal, and
-        any instance may have it that has not refused it.
+        Normally these are the instances that announce it. If none does, the endpoint may be
+        internal, so we try every instance that hasn't already rejected it.
         """
         service, instances = self.view.pool.candidates, self.view.instances
         able = [c for c in service if c.node_id not in self._unimplemented]
         found = [c for c in able if self._function in instances[c.node_id].endpoints] or able
-        # Return the same tuple if it has all instances, because the pick compares it by identity.
+        # Reuse the balancer's tuple if nothing was filtered out, because it compares by identity.
         return tuple(found) if 0 < len(found) < len(service) else service
 
     def sync(self, removed: Sequence[str]) -> None:
-        """Update after a change of the service's instances.
+        """Refresh the candidates after the service's instances have changed.
 
         Args:
-            gone: Nodes that were removed, or can be reached again.
+            removed: The nodes that were removed or have become reachable again.
         """
         instances = self.view.instances
         self._unimplemented = {
@@ -299,7 +300,7 @@ class EndpointView:
 
     @property
     def is_missing(self) -> bool:
-        """Whether every instance has refused the endpoint."""
+        """Whether every instance has rejected the endpoint as unknown."""
         return all(candidate.node_id in self._unimplemented for candidate in self.candidates)
 
     def missing_endpoint_error(self) -> RejectedError:
@@ -313,10 +314,10 @@ class EndpointView:
         )
 
     def hedge_delay(self, left: float) -> float:
-        """Return how long to wait for an answer before the request is hedged [s].
+        """Return the seconds to wait for a response before hedging the request.
 
         Args:
-            left: Time from the request to the deadline [s].
+            left: Seconds from when the request was sent until its deadline.
         """
         usual = self.pace.latency
         if not usual:
@@ -335,15 +336,15 @@ class EndpointView:
         """Return the instance for the next attempt, or None if all have declined the call.
 
         Args:
-            key: The same key gives the same instance while that one is usable.
-            only: The instances that may be chosen. Default: all.
-            tried: Nodes to avoid while there are others, each with whether it has answered. If
-                there are no others, those that have answered are preferred.
-            drained: Nodes that have declined the call. They are never chosen.
+            key: An affinity key, which maps to the same instance while that is usable.
+            only: Restricts which instances may be chosen.
+            tried: Maps the nodes already tried to whether they responded. Untried nodes are
+                preferred, followed by those that responded.
+            drained: Nodes that declined the call and must not be chosen.
 
         Raises:
-            NoMemberError: No instance is known, or `only` includes none.
-            CircuitOpenError: The circuit breakers of all instances are open.
+            NoMemberError: If no instance is known, or none matches `only`.
+            CircuitOpenError: If every instance's circuit is open.
         """
         candidates = self.candidates
         if not candidates:
@@ -377,7 +378,7 @@ class EndpointView:
         if self.view.near is not None:
             usable = self._nearest(usable, self.view.near, now)
         if unhealthy and self._random.random() >= WARNING_SHARE:
-            # So an instance with a warning gets half of its usual share.
+            # This halves the traffic to instances with a health warning.
             usable = [c for c in usable if unhealthy.get(c.node_id) != "warning"] or usable
         return self._pick(usable, now, penalties)
 
@@ -388,7 +389,7 @@ class EndpointView:
         tried: Mapping[str, bool],
         drained: Mapping[str, None],
     ) -> tuple[Candidate, ...]:
-        """Return the candidates of a selection, or of its fallback if none of them is usable."""
+        """Return the candidates that match a selector, or its fallback if none is usable."""
         while only.fallback is not None:
             selected = self.selected(only)
             usable = selected if self.circuits is None else self.circuits.usable(selected, now)
@@ -399,17 +400,17 @@ class EndpointView:
         return self.selected(only)
 
     def _is_healthy(self, candidate: Candidate) -> bool:
-        """Return whether an instance passes its checks, and gossip does not suspect its node."""
+        """Return whether an instance passes its health checks and isn't suspected by gossip."""
         is_critical = self.view.unhealthy.get(candidate.node_id) == "critical"
         return not (is_critical or candidate.is_gossip_suspect)
 
     def _nearest(
         self, candidates: Sequence[Candidate], near: LocalityPreference, now: float
     ) -> Sequence[Candidate]:
-        """Leave out the instances of other regions, and of other zones in this region.
+        """Narrow the candidates down to this node's zone.
 
-        For the calls that do not stay in the zone, leave out those of this zone instead. If all
-        instances in the region are suspect, leave out none.
+        Calls that spill over get the region's other zones instead. If every instance in the region
+        is suspect, all candidates are returned.
         """
         stays, pool = self._random.random() < near.share, self.view.pool
         found = [
@@ -420,7 +421,7 @@ class EndpointView:
         return [c for c in found if (c.node_id in near.zone) is stays] or found or candidates
 
     def may_call(self, candidate: Candidate, now: float) -> bool:
-        """Return whether an instance is known, and its circuit breaker lets a call through."""
+        """Return whether an instance is still known and its circuit admits a call."""
         if candidate not in self.candidates:
             return False
         return self.circuits is None or candidate in self.circuits.usable(self.candidates, now)
@@ -428,7 +429,7 @@ class EndpointView:
     def _without_critical(
         self, candidates: Sequence[Candidate], tried: Mapping[str, bool]
     ) -> Sequence[Candidate]:
-        """Leave out instances that fail a check, unless all others were tried without an answer."""
+        """Exclude critical instances, unless all others were tried and didn't respond."""
         unhealthy = self.view.unhealthy
         others = [
             c
@@ -455,7 +456,7 @@ class EndpointView:
         )
 
     def selected(self, only: InstanceSelector | None) -> tuple[Candidate, ...]:
-        """Return the candidates that a selection includes."""
+        """Return the candidates that match a selector."""
         if only is None:
             return self.candidates
         instances = self.view.instances
@@ -486,7 +487,7 @@ class EndpointView:
 
 
 class CallAttempt:
-    """One request that is sent to one instance now. Only its first outcome counts."""
+    """One request to one instance, starting now. Only the first outcome recorded counts."""
 
     __slots__ = (
         *("_candidate", "_endpoint", "_is_settled", "_number", "_permit", "_pool"),
@@ -513,7 +514,7 @@ class CallAttempt:
         return self.node_id not in self._endpoint.view.instances
 
     def record_response(self, load: LoadReport | None, now: float) -> None:
-        """Record the result."""
+        """Record a successful response."""
         if self._is_settled:
             return
         self._is_settled = True
@@ -527,7 +528,7 @@ class CallAttempt:
             self._permit = None
 
     def failed(self, error: MicroosError, now: float) -> None:
-        """Record an error. It comes from the callee if it has a load."""
+        """Record an error. Errors that come from the callee carry a load report."""
         if self._is_settled:
             return
         self._is_settled = True
@@ -568,14 +569,14 @@ class CallAttempt:
             self._permit.succeeded(now)
 
     def timed_out(self, now: float) -> None:
-        """Record that no answer arrived in time."""
+        """Record that no response arrived in time."""
         if not self._is_settled:
             self._is_settled = True
             self._count_for_splits(now, failed=True)
             self._record_failure(1.0, now, f"node {self.instance.name!r} did not answer in time")
 
     def close(self) -> None:
-        """End the attempt. Harmless if it is already closed."""
+        """Finish the attempt. Idempotent."""
         number, self._number = self._number, 0
         if not number:
             return
@@ -595,5 +596,5 @@ class CallAttempt:
 
 
 def _is_rejection(error: MicroosError) -> bool:
-    """Return whether an instance that works has refused the call."""
+    """Return whether the error is a deliberate rejection by a healthy instance."""
     return isinstance(error, RejectedError) or error.reason in ("draining", *THROTTLING_REASONS)

@@ -1,1 +1,1 @@
-"""Calls between two processes, as a pure state machine."""
+"""The RPC protocol between two processes, as a sans-I/O state machine."""

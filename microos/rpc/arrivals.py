@@ -1,12 +1,12 @@
-"""Reassemble bodies that arrive in chunks, in order and within a limit.
+"""Reassembly of chunked message bodies, with a limit on buffered bytes.
 
-    Call or Answer, size 150    bytes   0 ..  64
-    Chunk, offset  64                  64 .. 128
-    Chunk, offset 128                 128 .. 150: complete
+    CallFrame or ResponseFrame, size 150    bytes   0 ..  64
+    ChunkFrame, offset  64                         64 .. 128
+    ChunkFrame, offset 128                        128 .. 150: complete
 
-A link keeps the order of its frames. But a node may change to another link. A chunk is then
-missing, and only its body is dropped. A repeated chunk, or more bytes than announced, cannot be
-caused that way and breaks the protocol.
+A link delivers frames in order, but a chunk can be lost when a node switches to another link. In
+that case we drop only the affected body. A switch can't produce a duplicate chunk or more bytes
+than were announced, so those are protocol errors.
 """
 
 from __future__ import annotations
@@ -22,40 +22,41 @@ FirstFrame = TypeVar("FirstFrame", CallFrame, ResponseFrame)
 
 
 class ReassemblyStatus(Enum):
-    """The state of a body after one more chunk."""
+    """The state of a body after a chunk has been added."""
 
     MORE = "more"
     COMPLETE = "whole"
     MISSING = "missing"
     """An earlier chunk was lost."""
     FULL = "full"
-    """The incomplete bodies of the link exceed `limits.RPC_REASSEMBLY_MAX`, or those of all links
-    `limits.RPC_REASSEMBLY_TOTAL`."""
+    """Partial bodies would exceed `limits.RPC_ARRIVING_MAX` on this link, or
+    `limits.RPC_ARRIVING_TOTAL` across all links.
+    """
 
 
 class ReassemblyTotal:
-    """The bytes of the incomplete bodies on all links of a node."""
+    """The total size of the partial bodies on all of a node's links."""
 
     size_bytes = 0
 
 
 class BodyReassembler(Generic[FirstFrame]):
-    """The incomplete bodies of one direction, each with its first frame."""
+    """Buffers the partial bodies of either calls or responses, each with its first frame."""
 
     def __init__(self, total: ReassemblyTotal) -> None:
         self._total = total
         self.bodies: dict[int, tuple[FirstFrame, bytearray]] = {}
-        """By id. Read-only."""
+        """Keyed by call ID. Read-only."""
         self.deadlines: dict[int, float] = {}
-        """When the caller stops waiting, by id [s]. Only for calls."""
+        """The caller's deadline for each partial call. Unused for responses."""
         self.size_bytes = 0
-        """Bytes received of all incomplete bodies."""
+        """Total bytes buffered so far."""
 
     def begin(self, first: FirstFrame) -> None:
-        """Add the first frame of a body that continues in chunks.
+        """Start buffering a chunked body.
 
         Raises:
-            RemoteProtocolError: The frame already has all the bytes that it announces, or more.
+            RemoteProtocolError: If the first frame already contains the announced size or more.
         """
         assert first.id not in self.bodies
         if len(first.body) >= first.size:
@@ -66,10 +67,10 @@ class BodyReassembler(Generic[FirstFrame]):
         self._count(len(first.body))
 
     def add(self, chunk: ChunkFrame) -> ReassemblyStatus:
-        """Add a chunk to a body. Unless the result is `MORE`, the caller must pop the body.
+        """Append a chunk to its body. Unless this returns `MORE`, the caller must pop the body.
 
         Raises:
-            RemoteProtocolError: The chunk is a repetition, or exceeds the announced size.
+            RemoteProtocolError: If the chunk is a duplicate or exceeds the announced size.
         """
         first, body = self.bodies[chunk.id]
         end = chunk.offset + len(chunk.data)
@@ -90,7 +91,7 @@ class BodyReassembler(Generic[FirstFrame]):
         return ReassemblyStatus.COMPLETE if end == first.size else ReassemblyStatus.MORE
 
     def pop(self, id: int) -> tuple[FirstFrame, bytes] | None:
-        """Remove a body; return its first frame and the bytes received, or None if unknown."""
+        """Remove a body and return its first frame and data, or None if the ID is unknown."""
         found = self.bodies.pop(id, None)
         if found is None:
             return None
@@ -100,7 +101,7 @@ class BodyReassembler(Generic[FirstFrame]):
         return first, bytes(body)
 
     def clear(self) -> None:
-        """Remove all bodies."""
+        """Discard all partial bodies."""
         self.bodies.clear()
         self.deadlines.clear()
         self._count(-self.size_bytes)

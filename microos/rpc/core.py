@@ -1,37 +1,38 @@
-"""All calls between this process and one process of another node, in both directions.
+"""The state machine for RPC in both directions between this process and one peer.
 
-    caller                                callee
-    call ──▶ pending ── Call ──────────▶ running ──▶ CallArrived ──▶ (handler)
-                │  ▲                        │  ▲                         │
-       Answer,  │  └── Answer, Failure ─────┘  └──── answer, fail ───────┘
-       Failed ◀─┘
-    cancel, deadline ── Cancel ────────▶ Cancelled
+    caller                                      callee
+    call ──▶ pending ── CallFrame ───────────▶ running ──▶ CallArrived ──▶ (handler)
+                │  ▲                              │  ▲                         │
+    response or │  └─ ResponseFrame, FailureFrame ┘  └──── respond, fail ──────┘
+    CallFailed ◀┘
+    cancel, deadline ── CancelFrame ─────────▶ CallCancelled
 
-A call is *pending* at its caller and *running* at its callee. Each side has its own deadline
-for it and enforces it alone: the caller fails the call and sends Cancel, and the callee stops
-the handler and sends nothing. So lost, late and crossing frames need no reply. A frame about
-an unknown call is dropped. A call that may have been delayed in transit is *held* until the callee
-knows how much of its time is left (`peer_clock.py`).
+A call is *pending* at the caller and *running* at the callee. Each side enforces the deadline
+independently: the caller fails the call and sends a `CancelFrame`, while the callee stops the
+handler and sends nothing. Lost, late and crossing frames therefore need no acknowledgement, and a
+frame for an unknown call is simply dropped. A call that may have been delayed in transit is *held*
+until the callee has worked out how much time remains (`peer_clock.py`).
 
-The error of a failed call depends on whether `take` has returned its last frame. Before that,
-nothing can have happened (`UnavailableError`). Afterwards the call may have been executed
-(`UncertainError`).
+Which error a failed call raises depends on whether `take` has returned its last frame. Until then
+the handler can't have run (`UnavailableError`); afterwards it may have (`UncertainError`).
 
-Nothing is dropped or rejected for lack of room. A call waits for a slot in its lane (`lanes.py`),
-and at most one window of frames is handed to the link at a time. The rest stays queued here until
-the driver reports with `resume` that the link has drained. A caller keeps its slot until the
-response arrives, which bounds the responses queued at the callee.
+Flow control uses backpressure rather than dropping or rejecting calls. A call waits for a slot in
+its lane (`lanes.py`), and at most one window of frames is handed to the link at a time. The rest
+stays queued here until the driver calls `resume` to report that the link has drained. A caller
+keeps its slot until the response arrives, which bounds the responses queued at the callee.
 
-This is a hot path. Therefore a call costs a few dictionary entries but no timer, and
-nothing is logged. Most calls end long before their deadlines. So no table is sorted by deadline:
-`wake` compares the deadlines of all calls, and is rarely due.
-`limits` bounds the calls in flight in each direction, the size of each body, and the bytes
-of incomplete bodies. These also bound the effects that gather between two `take`s, if the
-driver takes them after every event.
+This is a hot path, so a call costs a few dictionary entries, with no timer and no logging. Since
+most calls finish long before their deadlines, we don't keep them sorted by deadline; `wake` scans
+them all, but is rarely due.
 
-A token travels once. Later calls only name the call that has carried it. Both sides forget the
-oldest tokens in the same order. If the callee does not know a name, because frames were lost or
-have overtaken others, the call fails before it starts, and the next one carries the token again.
+`limits` bounds the calls in flight in each direction, the size of each body, and the bytes buffered
+for partial bodies. As long as the driver calls `take` after every event, these limits also bound
+the effects that accumulate in between.
+
+Access tokens are sent once per connection, and later calls refer to a token by the ID of the call
+that carried it. Both sides evict the oldest tokens in the same order. If frames were lost or
+reordered and the callee can't resolve a reference, the call fails before it starts and the next one
+carries the full token again.
 """
 
 from __future__ import annotations
@@ -85,26 +86,27 @@ from microos.rpc.messages import (
 from microos.rpc.peer_clock import PeerClock
 
 FOREVER = FOREVER_MS / 1000.0
-"""A call with more time than this is sent without a deadline [s]."""
+"""Calls with more than this many seconds remaining are sent without a deadline."""
 
 TICK = 0.01
-"""Calls may end up to this time after their deadlines, so that `wake` is due less often [s]."""
+"""Deadline granularity in seconds. Letting calls expire this much late means fewer wake-ups."""
 
 CHUNK = limits.RPC_CHUNK
-"""Maximum part of a body in one frame [bytes]."""
+"""The maximum number of body bytes in one frame."""
 
 UNKNOWN_TOKEN = "unknown_token"
-"""The reason of a failure after which the caller sends all tokens again."""
+"""The failure reason that makes the caller resend its tokens in full."""
 
 
 class RpcConnection:
     """The state of all calls between two processes.
 
     Args:
-        ids: Strictly increasing, from 1. All connections of this process share them, so an id
-            never means two calls, even after a reconnect.
-        arriving: Counts the incomplete arguments of all connections.
-        same_clock: Whether both ends read one clock, so that the first call needs no check.
+        ids: Call IDs, strictly increasing from 1. All connections in a process share the iterator,
+            so an ID is never reused, even after a reconnect.
+        arriving: The node-wide count of bytes buffered for partially received calls.
+        same_clock: Whether both ends share a clock, in which case the first call needs no clock
+            synchronization.
     """
 
     def __init__(
@@ -119,43 +121,46 @@ class RpcConnection:
 
         # Outgoing calls.
         self._pending: dict[int, float] = {}
-        """Deadlines by id [s]."""
+        """The deadline of each outgoing call, keyed by ID."""
         self._pending_lanes: dict[int, CallLane] = {}
         self._queued_calls: dict[int, OutgoingMessage] = {}
-        """Pending calls that wait for a slot or for the link."""
+        """Pending calls that are waiting for a slot or for the link to drain."""
         self._untaken: dict[int, None] = {}
-        """Calls whose last frame the next `take` returns."""
-        # Not counted towards the node's total: a response that this node asked for is never shed.
+        """Calls whose last frame will be returned by the next `take`."""
+        # These don't count toward the node's total, because we never shed a response that we asked
+        # for.
         self._partial_responses: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
-        """Invariant: the call of each is pending."""
+        """Invariant: each belongs to a pending call."""
         self._token_names: dict[str, str] = {}
-        """By token that the peer knows: the id of the call that has carried it."""
+        """Maps each token that the peer has cached to the ID of the call that carried it."""
 
         # Incoming calls.
         self._running: dict[int, float] = {}
-        """Deadlines by id [s]."""
+        """The deadline of each incoming call, keyed by ID."""
         self._running_lanes: dict[int, CallLane] = {}
         self._queued_responses: dict[int, OutgoingMessage] = {}
         self._partial_calls: BodyReassembler[CallFrame] = BodyReassembler(
             arriving or ReassemblyTotal()
         )
-        """Invariant: each is running, and its handler has not started."""
+        """Invariant: each is in `_running`, but its handler hasn't started."""
         self._tokens: dict[str, str] = {}
-        """Tokens of the peer's calls, by the id of the call that has carried them."""
+        """The peer's tokens, keyed by the ID of the call that carried them."""
         self._peer_clock = PeerClock(same_clock)
         self._held: OrderedDict[int, tuple[CallFrame, CallArrived, int | None]] = OrderedDict()
-        """Running calls that the driver doesn't know yet, in order of arrival. Each has the time of
-        the `ClockRequest` that it waits for, or None if it only waits for the calls before it."""
+        """Running calls not yet reported to the driver, in arrival order. The last element is the
+        timestamp of the `ClockRequest` that the call is waiting on, or None if it is only waiting
+        for earlier calls.
+        """
         self._requested_ms = 0
 
         self.deadline = inf
-        """When `wake` is next due [s]; `inf`: never. At most `TICK` after the first deadline of a
-        call. Read-only.
+        """When `wake` is next due, or `inf` for never. This is at most `TICK` after the earliest
+        call deadline. Read-only.
         """
         self.is_blocked = False
         """Whether the driver must call `resume` once the link has drained. Read-only."""
         self._window = limits.RPC_WINDOW
-        """Bytes that may still be handed to the link."""
+        """How many more bytes may be handed to the link."""
         self._send_queue = SendQueue()
         self._frames: list[bytes] = []
         self._events: list[Event] = []
@@ -175,24 +180,24 @@ class RpcConnection:
         span: bytes = b"",
         token: str = "",
     ) -> int:
-        """Call an endpoint of the peer; return the id of the call, which its outcome will name.
+        """Start a call to the peer and return its ID, which identifies the outcome event.
 
-        If its lane or the link is full, the call waits. It fails with `OverloadedError` if it is
-        still waiting at its deadline.
+        If the lane or the link is full, the call is queued. It fails with `OverloadedError` if it
+        is still queued at its deadline.
 
         Args:
-            endpoint: Up to `limits.ENDPOINT_LENGTH` characters.
-            body: Up to `limits.RPC_BODY_MAX` bytes.
-            deadline: When to stop waiting [s]; `inf`: never.
-            attempt: Which attempt of the logical call this is, from 1.
+            endpoint: The endpoint name, up to `limits.ENDPOINT_TEXT` characters.
+            body: The encoded arguments, up to `limits.RPC_BODY_MAX` bytes.
+            deadline: When to stop waiting, or `inf` for never.
+            attempt: The attempt number within the logical call, starting at 1.
             metadata: Up to `limits.RPC_METADATA_PAIRS` pairs and `limits.RPC_METADATA_MAX` bytes.
-            flags: For the handler (`messages.py`).
-            span: The caller's span (`messages.py`).
-            token: Of the account for which the call is made.
+            flags: Call flags, as defined in `messages.py`.
+            span: The caller's packed span context.
+            token: The access token of the account on whose behalf the call is made.
 
         Raises:
-            UnavailableError: Less than a millisecond is left.
-            LimitError: The body, the name or the metadata is too long.
+            UnavailableError: If less than a millisecond remains until the deadline.
+            LimitError: If the body, the endpoint name or the metadata is too large.
         """
         remaining = deadline - now
         budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
@@ -232,28 +237,30 @@ class RpcConnection:
         return id
 
     def cancel(self, id: int, reason: CancelReason = CancelReason.CALLER) -> None:
-        """Stop waiting for a call, and stop its handler.
+        """Stop waiting for a call and cancel its handler.
 
-        Harmless if the call is over. Its outcome may then still be among the next events.
+        Does nothing if the call has finished, though its outcome may then still appear in the next
+        batch of events.
         """
         queued = self._queued_calls.get(id)
         if self._remove_pending(id) and (queued is None or queued.offset):
-            # A Cancel never queues: it must precede the call that takes over the slot.
+            # Cancellations bypass the queue, because they must reach the callee before the call
+            # that takes over the slot.
             self._emit(CancelFrame(id, reason))
 
     def is_queued(self, id: int) -> bool:
-        """Return whether an outgoing call still waits for a slot or for the link."""
+        """Return whether an outgoing call is still waiting for a slot or for the link."""
         return id in self._queued_calls
 
     def unsent(self, frame: bytes, error: MicroosError) -> None:
-        """Fail the call of a frame or chunk that the driver could not send, for lack of a link.
+        """Fail the call whose frame the driver couldn't send because there is no link.
 
-        A handler starts only when all frames of its call have arrived, so `error` may state that
-        nothing happened.
+        A handler only starts once every frame of its call has arrived, so `error` may safely
+        promise that nothing happened.
         """
         lost = decode_frame(frame)
         if isinstance(lost, CallFrame):
-            self._token_names.clear()  # It may have carried one.
+            self._token_names.clear()  # The lost frame may have carried a token.
             if self._remove_pending(lost.id):
                 self._events.append(CallFailed(lost.id, error))
         elif isinstance(lost, ChunkFrame) and lost.of_call and self._remove_pending(lost.id):
@@ -263,7 +270,7 @@ class RpcConnection:
     # Incoming calls.
 
     def is_congested(self, id: int) -> bool:
-        """Return whether an incoming call should not start yet, because responses are piling up."""
+        """Return whether an incoming call should be delayed because responses are piling up."""
         lane = self._running_lanes.get(id)
         return lane is not None and lane.backlog >= limits.RPC_BACKLOG
 
@@ -278,9 +285,9 @@ class RpcConnection:
         load: LoadReport | None,
         metadata: Mapping[str, str] | None = None,
     ) -> None:
-        """Answer an incoming call. Harmless if it was cancelled, has expired or is unknown.
+        """Respond to an incoming call. Does nothing if it is cancelled, expired or unknown.
 
-        If the body is too long or the metadata is invalid, the call fails with a `RemoteError`.
+        If the body is too large or the metadata is invalid, the call fails with `RemoteError`.
         """
         try:
             pairs = _validate_metadata(metadata) if metadata else None
@@ -303,7 +310,7 @@ class RpcConnection:
             self._emit(ResponseFrame(id, load, 0, body, pairs))
 
     def fail(self, id: int, error: MicroosError, load: LoadReport | None) -> None:
-        """Fail an incoming call. Harmless if it was cancelled, has expired or is unknown."""
+        """Fail an incoming call. Does nothing if it is cancelled, expired or unknown."""
         lane = self._remove_running(id)
         if lane is not None:
             self._send_failure(error_to_frame(id, error, load), lane)
@@ -311,7 +318,7 @@ class RpcConnection:
     # Flow control.
 
     def resume(self, now: float) -> None:
-        """Send the next window of queued frames. Call it when the link has drained."""
+        """Send the next window of queued frames. Call this when the link has drained."""
         self._window = limits.RPC_WINDOW
         queue = self._send_queue
         while queue.queues and self._window > 0:
@@ -319,7 +326,7 @@ class RpcConnection:
         self.is_blocked = self._window <= 0
 
     def _emit(self, frame: Frame) -> int:
-        """Hand a frame to the link; return its size."""
+        """Hand a frame to the link and return its size."""
         data = encode(frame)
         self._frames.append(data)
         self._window -= len(data)
@@ -354,7 +361,7 @@ class RpcConnection:
         self._send_queue.remove(response)
 
     def _send_next_frame(self, message: OutgoingMessage, now: float) -> int:
-        """Send the next frame of a queued message; return its size."""
+        """Send the next frame of a queued message and return its size."""
         header, body, offset = message.header, message.body, message.offset
         id, piece, size = header.id, body[offset : offset + CHUNK], len(body) * (len(body) > CHUNK)
         frame: Frame = header
@@ -390,7 +397,7 @@ class RpcConnection:
             self._unqueue_response(id)
         return self._emit(frame)
 
-    # Losing the link.
+    # Connection loss.
 
     def end(self) -> None:
         """Fail all outgoing calls and cancel all incoming ones, because the link is lost."""
@@ -421,17 +428,17 @@ class RpcConnection:
         self._held.clear()
         self.deadline = inf
 
-    # The interface that all cores have.
+    # The common core interface.
 
     def receive(self, body: bytes, now: float) -> None:
-        """Process one frame of the peer.
+        """Process one frame from the peer.
 
         Raises:
-            RemoteProtocolError: The frame breaks the protocol. It has changed nothing, and the
+            RemoteProtocolError: If the frame violates the protocol. The state is unchanged, and the
                 driver must close the link.
 
         Cost:
-            1–2 µs for a body in one frame.
+            1–2 µs for a single-frame body.
         """
         frame = decode_frame(body)
         if isinstance(frame, ResponseFrame):
@@ -454,7 +461,7 @@ class RpcConnection:
             self._on_response_chunk(frame)
 
     def wake(self, now: float) -> None:
-        """Fail the outgoing calls and stop the handlers whose deadline has passed."""
+        """Fail the outgoing calls and stop the handlers whose deadlines have passed."""
         overdue = _overdue_ids(self._pending, now)
         not_sent = {id for id in overdue if id in self._untaken}
         if not_sent:
@@ -473,7 +480,7 @@ class RpcConnection:
                 )
             else:
                 self.cancel(id, CancelReason.DEADLINE)
-                # The router adds the endpoint, the node and the timeout, which are unknown here.
+                # The router adds the endpoint, node and timeout, which we don't know here.
                 error = UncertainError(
                     "no answer arrived before the deadline; the call may have been executed, so "
                     "repeat it only if it is idempotent",
@@ -487,7 +494,7 @@ class RpcConnection:
         self.deadline = max(earliest, now + TICK)
 
     def take(self) -> RpcEffects:
-        """Return everything to do since the last call."""
+        """Return the effects that have accumulated since the last `take`."""
         frames, events = self._frames, self._events
         if not (frames or events):
             return NOTHING
@@ -495,12 +502,12 @@ class RpcConnection:
         self._untaken.clear()
         return RpcEffects(frames, events)
 
-    # Frames about outgoing calls.
+    # Frames for outgoing calls.
 
     def _on_response(self, frame: ResponseFrame) -> None:
         id = frame.id
         if id not in self._pending:
-            return  # It is late.
+            return  # The call has already timed out or been cancelled.
         if id in self._partial_responses.bodies:
             raise RemoteProtocolError(f"expected one answer to call {id}, found a second")
         if frame.size:
@@ -544,7 +551,7 @@ class RpcConnection:
         if self._remove_pending(frame.id):
             self._events.append(CallFailed(frame.id, frame_to_error(frame), frame.load))
 
-    # Frames about incoming calls.
+    # Frames for incoming calls.
 
     def _on_call(self, frame: CallFrame, now: float) -> None:
         id = frame.id
@@ -573,7 +580,7 @@ class RpcConnection:
                 self._reject(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
                 return
             self._partial_calls.begin(frame)
-        # Later than the caller's deadline by the network latency, minus the rounding.
+        # This trails the caller's deadline by the network latency, less any rounding.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
         self._running_lanes[id] = lane
         lane.running += 1
@@ -586,7 +593,7 @@ class RpcConnection:
     def _start_or_hold(
         self, call: CallFrame, body: bytes, token: str, deadline: float, now: float
     ) -> None:
-        """Report a complete call, unless its deadline or an earlier call's has to be checked."""
+        """Report a complete call, or hold it until its deadline has been verified."""
         self._set_running(call.id, deadline)
         arrived = CallArrived(
             call.id,
@@ -601,7 +608,7 @@ class RpcConnection:
         )
         if not self._peer_clock.is_prompt(call, deadline):
             now_ms = int(now * 1000.0)
-            # Calls that arrive together share a request.
+            # Calls that arrive together share one clock request.
             if not self._held or now_ms != self._requested_ms:
                 self._requested_ms = now_ms
                 self._emit(ClockRequest(now_ms))
@@ -613,7 +620,7 @@ class RpcConnection:
             self._events.append(arrived)
 
     def _release_held(self, confirmed_ms: int, now: float) -> None:
-        """Start or reject held calls, up to the first one that awaits a later `ClockResponse`."""
+        """Start or reject held calls, stopping at one that needs a later `ClockResponse`."""
         while self._held:
             id, (call, arrived, requested_ms) = next(iter(self._held.items()))
             deadline = arrived.deadline
@@ -667,7 +674,7 @@ class RpcConnection:
         self.fail(first.id, error, None)
 
     def _set_running(self, id: int, deadline: float) -> None:
-        """Add an incoming call, or change its deadline."""
+        """Register an incoming call, or update its deadline."""
         self._running[id] = deadline
         if deadline < self.deadline:
             self.deadline = deadline
@@ -683,7 +690,7 @@ class RpcConnection:
         self._send_failure(error_to_frame(id, error, None), lane)
 
     def _stop(self, id: int, reason: CancelReason) -> None:
-        """End a running call without an answer."""
+        """Stop a running call without sending a response."""
         partial = self._partial_calls.pop(id)
         if partial is None:
             if id not in self._held:
@@ -695,7 +702,7 @@ class RpcConnection:
     # Helpers.
 
     def _remove_pending(self, id: int) -> bool:
-        """Remove an outgoing call and pass its slot on; return whether it was pending."""
+        """Remove an outgoing call and release its slot. Return whether it was pending."""
         if self._pending.pop(id, None) is None:
             return False
         lane = self._pending_lanes.pop(id)
@@ -712,7 +719,7 @@ class RpcConnection:
         return True
 
     def _remove_running(self, id: int) -> CallLane | None:
-        """Remove an incoming call; return its lane, or None if it was not running."""
+        """Remove an incoming call and return its lane, or None if it wasn't running."""
         lane = self._running_lanes.pop(id, None)
         if lane is not None:
             del self._running[id]
@@ -721,14 +728,14 @@ class RpcConnection:
         return lane
 
     def _abbreviate(self, token: str, id: int) -> str:
-        """Return what call `id` carries for a token: the token at first, and later its name."""
+        """Return the full token on first use, and a reference to that call afterwards."""
         name = self._token_names.get(token)
         if name is None:
             _cache_token(self._token_names, token, str(id))
         return name or token
 
     def _withdraw(self, ids: set[int]) -> None:
-        """Remove the queued frames of these outgoing calls. Slow, because it decodes them all."""
+        """Discard the untaken frames of these calls. This is slow: it decodes every frame."""
 
         def stays(packed: bytes) -> bool:
             frame = decode_frame(packed)
@@ -763,12 +770,12 @@ class RpcConnection:
 
 
 def _overdue_ids(calls: Mapping[int, float], now: float) -> list[int]:
-    """Return the calls whose deadline has passed, the oldest first."""
+    """Return the IDs of the calls whose deadlines have passed, oldest first."""
     return [id for id, deadline in calls.items() if deadline <= now]
 
 
 def _cache_token(table: dict[str, str], key: str, value: str) -> None:
-    """Add an entry to a table of tokens. If it is full, remove the oldest one."""
+    """Add an entry to a token cache, evicting the oldest if the cache is full."""
     if len(table) >= limits.RPC_TOKENS:
         del table[next(iter(table))]
     table[key] = value
@@ -800,10 +807,10 @@ def _expired(call: CallFrame) -> UnavailableError:
 
 
 def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of the metadata.
+    """Validate call metadata and return a copy of it.
 
     Raises:
-        RejectedError: There are too many pairs, or they are too long, or no texts.
+        RejectedError: If there are too many pairs, or they are too large or not strings.
     """
     try:
         size = sum(len(text.encode()) for pair in metadata.items() for text in pair)

@@ -1,8 +1,8 @@
-"""Effects of a connection: frames to send, and events for the driver.
+"""The effects of an RPC connection: frames to send and events for the driver.
 
-Each outgoing call ends in exactly one `ResponseFrame` or `CallFailed`, unless this side cancels it. The
-`ResponseFrame` is the frame (`messages.py`), with the whole body.
-Each `CallArrived` ends when this side answers or fails it, or in exactly one `CallCancelled`.
+Unless this side cancels it, every outgoing call ends in exactly one `ResponseFrame` (with the
+reassembled body) or `CallFailed`. Every `CallArrived` ends either when this side responds to it or
+fails it, or in exactly one `CallCancelled`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,22 +21,22 @@ class CallFailed(msgspec.Struct, frozen=True):
     error: MicroosError
     load: LoadReport | None = None
     was_queued: bool = False
-    """Whether it reached its deadline in this side's queue."""
+    """Whether the deadline passed while the call was still in the local queue."""
 
 
 class CallArrived(msgspec.Struct, frozen=True, gc=False):
-    """A call has arrived. Run its handler, then call `answer` or `fail`."""
+    """A call has arrived. The driver should run its handler, then call `respond` or `fail`."""
 
     id: int
     endpoint: str
     body: bytes
     deadline: float
-    """On this node's clock [s]."""
+    """The deadline, converted to this node's clock."""
     attempt: int
     metadata: Mapping[str, str] | None
     flags: int = 0
     span: bytes = b""
-    """Of the caller (`messages.py`)."""
+    """The caller's packed span context (see `CallFrame.span`)."""
     token: str = ""
 
 
@@ -47,7 +47,7 @@ class CallSent(msgspec.Struct, frozen=True, gc=False):
 
 
 class CallCancelled(msgspec.Struct, frozen=True, gc=False):
-    """Stop the handler of this incoming call: its answer would not be sent."""
+    """The driver should cancel this call's handler, because its response would be discarded."""
 
     id: int
     reason: CancelReason
@@ -57,10 +57,10 @@ Event: TypeAlias = ResponseFrame | CallFailed | CallSent | CallArrived | CallCan
 
 
 class RpcEffects(msgspec.Struct, frozen=True):
-    """Everything to do since the previous `take`."""
+    """The effects that have accumulated since the previous `take`."""
 
     frames: Sequence[bytes]
-    """Send these in order."""
+    """Encoded frames, to be sent in order."""
 
     events: Sequence[Event]
 

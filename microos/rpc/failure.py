@@ -1,9 +1,9 @@
-"""Encode the errors of a callee for its caller, and decode them.
+"""Conversion between exceptions and failure frames.
 
-An error of `microos.errors` arrives as the same class, with its reason, message and facts. A
-`RemoteError` also brings its chain of causes, and `router/_error_classes.py` handles the
-application's own classes. Facts of types that the protocol does not support arrive as strings. Long
-strings are truncated rather than rejected, because the caller needs an error in any case.
+An error from `microos.errors` arrives as the same class, with its reason, message and facts. A
+`RemoteError` also carries its chain of causes; application-defined subclasses are handled by
+`router/_error_classes.py`. Facts of types that the protocol doesn't support arrive as strings. Long
+strings are truncated rather than rejected, because the caller must get an error regardless.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ from microos.rpc.messages import (
 )
 
 RETRY_AFTER = "retry_after"
-"""The fact that `FailureFrame` has a field for: how long to wait before a retry [s]."""
+"""The fact holding the seconds to wait before a retry. It has its own field in `FailureFrame`."""
 
 CAPTURED = "_captured"
-"""The attribute in which an error keeps its own `ErrorSubclass` until it is sent."""
+"""The attribute in which an error stores its `ErrorSubclass` until it is sent."""
 
 RECEIVED = "_received"
-"""The attribute in which a base class keeps the `ErrorSubclass` that it stands in for."""
+"""The attribute in which a fallback error stores the `ErrorSubclass` that it stands in for."""
 
 RETRY_AFTER_MAX = 1e9
 CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
-"""Range of integers in MessagePack."""
+"""The range of MessagePack integers."""
 
 
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
-    """Return the frame that fails call `id` at its caller."""
+    """Return the frame that reports `error` to the caller of call `id`."""
     _, *chain = _causes(error)
-    del chain[CAUSES_MAX - 1 : -1]  # The root cause decides about retries, so it always stays.
+    del chain[CAUSES_MAX - 1 : -1]  # Always keep the root cause, which governs retries.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
     return FailureFrame(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
 
 
 def frame_to_error(failure: FailureFrame) -> MicroosError:
-    """Return the error in a frame, with its causes. An unknown class becomes a `MicroosError`."""
+    """Rebuild the error in a frame, with its causes. Unknown classes become `MicroosError`."""
     error = outer = _unpack(failure)
     for cause in map(_unpack, failure.causes):
         outer.__cause__ = cause
@@ -61,7 +61,7 @@ def frame_to_error(failure: FailureFrame) -> MicroosError:
 
 
 def _pack(error: MicroosError, room: int, message_bytes: int) -> ErrorCause:
-    """Return one error without its causes. Its facts and fields take at most `room` bytes."""
+    """Pack one error without its causes, using at most `room` bytes for facts and fields."""
     facts = dict(error.facts)
     after = facts.pop(RETRY_AFTER, None)
     if not isinstance(after, int | float) or not 0.0 <= after <= RETRY_AFTER_MAX:
@@ -105,7 +105,7 @@ def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
 
 
 def _encodable_facts(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:
-    """Return the facts that fit into `room` bytes, in their order."""
+    """Return as many facts as fit in `room` bytes, preserving their order."""
     sendable: dict[str, Fact | bytes] = {}
     for name, value in facts.items():
         key, fact = _truncate(name, ERROR_NAME_CHARS), _to_fact(value)
@@ -131,9 +131,9 @@ def _to_fact(value: object) -> Fact | bytes:
 
 
 def _truncate(value: object, size_max: int) -> str:
-    """Return `value` as text of at most `size_max` bytes of UTF-8; lone surrogates become `?`."""
+    """Return `str(value)` cut to `size_max` bytes of UTF-8. Lone surrogates become `?`."""
     try:
         text = str(value)
-    except Exception:  # `__str__` may be the user's code.
+    except Exception:  # `__str__` may be application code.
         text = type(value).__name__
     return text.encode("utf-8", "replace")[:size_max].decode("utf-8", "ignore")

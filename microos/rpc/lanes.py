@@ -38,35 +38,35 @@ from microos.rpc.messages import (
 )
 
 LANES_MAX = 256
-"""A peer that invents endpoint names can't create more lanes than this."""
+"""Caps the lanes that a peer can create by inventing endpoint names."""
 
 
 class CallLane:
-    """The calls of one kind on one connection, in both directions."""
+    """The flow-control state for one class of calls on a connection, in both directions."""
 
     __slots__ = ("backlog", "endpoint", "responses", "running", "slots", "used", "waiting")
 
     def __init__(self, endpoint: str, slots: int) -> None:
         self.endpoint = endpoint
-        """Empty for application calls."""
+        """The internal endpoint that this lane serves, or an empty string for application calls."""
         self.slots = slots
         self.used = 0
-        """Outgoing calls that hold a slot."""
+        """The number of outgoing calls that hold a slot."""
         self.waiting: OrderedDict[int, OutgoingMessage] = OrderedDict()
-        """Outgoing calls that wait for a slot, oldest first. Empty unless all slots are used."""
+        """Outgoing calls waiting for a slot, oldest first. Empty unless every slot is in use."""
         self.running = 0
-        """Incoming calls that have no response yet."""
+        """The number of incoming calls that have no response yet."""
         self.responses = 0
-        """Responses in the send queue."""
+        """The number of responses in the send queue."""
         self.backlog = 0
-        """Total size of those responses in bytes."""
+        """The total size of those responses, in bytes."""
 
 
 class CallLanes(dict[tuple[str, int, int], CallLane]):
     """The lanes of one connection, created on first use."""
 
     def select(self, endpoint: str, flags: int) -> CallLane:
-        """Return the lane of a call. Both ends derive the same one from the `CallFrame` frame."""
+        """Return the lane for a call. Both ends derive the same lane from the `CallFrame`."""
         slots = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
         if not endpoint.startswith(INTERNAL):
             return self["", min(flags >> DEPTH_SHIFT, limits.RPC_DEPTHS - 1), slots]
@@ -83,7 +83,7 @@ class CallLanes(dict[tuple[str, int, int], CallLane]):
 
 
 class OutgoingMessage:
-    """A call or a response that has not been sent completely."""
+    """A call or response that hasn't been fully sent."""
 
     __slots__ = ("body", "header", "lane", "offset", "queue")
 
@@ -91,22 +91,22 @@ class OutgoingMessage:
         self, header: CallFrame | ResponseFrame | FailureFrame, body: bytes, lane: CallLane
     ) -> None:
         self.header = header
-        """Its first frame, without the body."""
+        """The first frame, without the body."""
         self.body = body
         self.lane = lane
         self.offset = 0
-        """Bytes of the body that have been sent."""
-        # Long bodies queue apart from short ones, so that they don't delay them. All application
-        # lanes share that queue, which bounds the incomplete bodies that the peer has to hold.
+        """How many bytes of the body have been sent."""
+        # Large bodies queue separately to avoid head-of-line blocking. All application lanes share
+        # that queue, which bounds the partial bodies that the peer has to buffer.
         self.queue: CallLane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
 
 
 class SendQueue:
-    """Messages that wait for the link: first in, first out per lane, and round robin among them."""
+    """Messages waiting for the link: FIFO within a lane, and round-robin across lanes."""
 
     def __init__(self) -> None:
         self.queues: OrderedDict[CallLane | str, OrderedDict[OutgoingMessage, None]] = OrderedDict()
-        """The queues that are not empty, in the order of their turns. Read-only."""
+        """The non-empty queues, in round-robin order. Read-only."""
 
     def add(self, message: OutgoingMessage) -> None:
         self.queues.setdefault(message.queue, OrderedDict())[message] = None

@@ -1,26 +1,26 @@
-"""The frames of the RPC channel between two nodes.
+"""The wire format of the RPC channel between two nodes.
 
-Each frame is one MessagePack array `[kind, …]`. The caller chooses a call's id, and a process
-never reuses one. So calls of both directions, and late frames of finished calls, cannot be
+Each frame is a MessagePack array `[kind, …]`. The caller assigns call IDs and a process never
+reuses one, so neither calls in opposite directions nor late frames of finished calls can be
 confused.
 
 | kind | frame | sent by | meaning |
 |---|---|---|---|
-| 1 | `CallFrame` | caller | run this endpoint within so many milliseconds |
+| 1 | `CallFrame` | caller | run this endpoint within the given time budget |
 | 2 | `ResponseFrame` | callee | the result |
 | 3 | `FailureFrame` | callee | the error |
-| 4 | `ChunkFrame` | both | more of the body of a call or an answer |
-| 5 | `CancelFrame` | caller | stop the handler; no answer is needed |
+| 4 | `ChunkFrame` | both | the next part of a call or response body |
+| 5 | `CancelFrame` | caller | stop the handler and don't respond |
 | 6 | `ClockRequest` | callee | report your clock, because a call may have been delayed |
-| 7 | `ClockResponse` | caller | the reading |
+| 7 | `ClockResponse` | caller | the clock reading |
 
-A body longer than `limits.RPC_CHUNK` starts in its `CallFrame` or `ResponseFrame` and continues in
-Chunks, in order. `size` is then the length of the whole body, else 0. Endpoints are sent by
-name, so no negotiation precedes the first call. The time left is sent as a duration, from
-which the callee deducts the time in transit (`peer_clock.py`).
-New fields are appended with defaults, and older versions skip them.
+A body larger than `limits.RPC_CHUNK` starts in its `CallFrame` or `ResponseFrame` and continues in
+`ChunkFrame`s, in order. In that case `size` is the length of the full body; otherwise it is 0.
+Endpoints are sent by name, so the first call needs no negotiation. The deadline is sent as a
+duration, from which the callee deducts the transit time (`peer_clock.py`).
 
-The decoder enforces every maximum length.
+New fields are appended with defaults, and older versions ignore them. The decoder enforces all
+length limits.
 """
 
 from collections.abc import Mapping
@@ -34,7 +34,7 @@ from microos._base import limits
 from microos._base.codec import Decoder
 
 FOREVER_MS = (1 << 32) - 1
-"""The budget of a call without a deadline."""
+"""The time budget that means "no deadline"."""
 
 SPAN_BYTES = 25
 METADATA_KEY_CHARS = 128
@@ -42,10 +42,10 @@ ERROR_NAME_CHARS = 64
 MESSAGE_BYTES = 4 * limits.KIB
 FACTS_MAX = 32
 FACT_BYTES = 16 * limits.KIB
-"""Maximum length of one text or byte string among the facts. Sized for a traceback."""
+"""The maximum length of a string or bytes fact, sized to hold a traceback."""
 
 FACTS_BYTES = 48 * limits.KIB
-"""Shared by the facts, subclass fields and cause messages of one failure."""
+"""The byte budget shared by a failure's facts, subclass fields and cause messages."""
 assert MESSAGE_BYTES + FACTS_BYTES + FACT_BYTES <= limits.RPC_FRAME_MAX
 
 CAUSES_MAX = 8
@@ -75,14 +75,14 @@ class CancelReason(IntEnum):
     """Why a call was cancelled."""
 
     UNKNOWN = 0
-    """A reason that a later version has added."""
+    """A reason added by a newer version."""
     CALLER = 1
     """The task that made the call was cancelled."""
     DEADLINE = 2
     HEDGE = 3
-    """Another instance answered first."""
+    """Another instance responded first."""
     CONNECTION_LOST = 4
-    """Never sent, because each side notices the loss itself."""
+    """Never sent on the wire, because each side detects the loss itself."""
 
     @classmethod
     def _missing_(cls, value: object) -> "CancelReason":
@@ -93,89 +93,94 @@ RETURNS_ITEMS = 1
 TAKES_ITEMS = 2
 JSON = 4
 COMMAND = 8
-"""Flags of a call: its caller reads a stream of results; it sends a stream of arguments; its
-arguments and its result are JSON; it is made for a command and not by the caller's service."""
+"""Call flags. In order: the caller reads a stream of results; it sends a stream of arguments; the
+arguments and result are JSON; the call is made for an admin command rather than the caller's
+service.
+"""
 
 LONG_POLL = 16
-"""Flag of a call that mostly waits for something to happen, so it is budgeted like a stream."""
+"""Flags a call that spends most of its time waiting, so that it is budgeted like a stream."""
 
 STREAMS = RETURNS_ITEMS | TAKES_ITEMS
 
 DEPTH_SHIFT = 8
-"""The higher bits of the flags count the handlers that wait for the call (`lanes.py`)."""
+"""The flag bits from here up hold the call's nesting depth (`lanes.py`)."""
 
 INTERNAL = "microos."
-"""Prefix of the endpoints that microos itself serves."""
+"""The prefix of the endpoints that microos itself serves."""
 
 ITEMS = "microos.items"
-"""Prefix of the endpoints from which the reader of a stream requests its next items."""
+"""The prefix of the endpoints from which a stream's reader requests more items."""
 
 
 class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The load of a callee, reported with each answer."""
+    """The callee's load, piggybacked on every response."""
 
     in_flight: Count
-    """Calls of the service that are running or queued, without the one answered."""
+    """The service's running and queued calls, excluding this one."""
     service_us: Count
-    """Time from the start of the handler to its result [µs]."""
+    """How long the handler took, in microseconds."""
     cap: Count = 1
-    """How many calls of the service can run in parallel."""
+    """How many calls the service can run in parallel."""
     flags: Count = 0
-    """1: draining."""
+    """A bit field in which 1 means that the callee is draining."""
 
 
 class HandlerResponse(msgspec.Struct, frozen=True):
-    """The result of a handler whose answer has metadata."""
+    """A handler's encoded result together with its response metadata."""
 
     body: bytes
     metadata: Mapping[str, str]
 
 
 class CallFrame(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Run an endpoint."""
+    """A request to run an endpoint."""
 
     id: Id
     endpoint: Endpoint
     budget_ms: Milliseconds
-    """Time left until the deadline, rounded down. `FOREVER_MS`: there is no deadline."""
+    """The time remaining until the deadline, rounded down, or `FOREVER_MS` for no deadline."""
     attempt: Count
-    """Which attempt of the logical call this is, from 1."""
+    """The attempt number within the logical call, starting at 1."""
     metadata: Metadata | None
     size: Count
-    """Length of the whole body if it continues in Chunks, else 0 [bytes]."""
+    """The length of the full body in bytes if it is chunked, and otherwise 0."""
     body: BodyChunk
     flags: Count = 0
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)] = b""
-    """The caller's span: 16 bytes of its trace, 8 of the span, and 1 if the trace is sampled."""
+    """The caller's span context: a 16-byte trace ID, an 8-byte span ID, and a sampled flag."""
     token: Annotated[str, Meta(max_length=limits.TOKEN_BYTES)] = ""
-    """Names the account for which the call is made (`auth/_tokens.py`). A number stands for
-    the token of the earlier call with this id. A call that continues in Chunks has the token."""
+    """The access token of the calling account (`auth/_tokens.py`). A decimal number refers to the
+    token of the earlier call with that ID. Chunked calls always carry the full token.
+    """
     sent_ms: Count | None = None
-    """The caller's monotonic clock when `budget_ms` was computed. None: deduct no transit time."""
+    """The caller's monotonic clock when `budget_ms` was computed. If None, no transit time is
+    deducted.
+    """
 
 
 class ResponseFrame(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The result of a call."""
+    """The result of a successful call."""
 
     id: Id
     load: LoadReport | None
     size: Count
-    """As in `CallFrame`."""
+    """See `CallFrame.size`."""
     body: BodyChunk
     metadata: Metadata | None = None
 
 
 class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The application's own class of an error, and its attributes (`router/_error_classes.py`)."""
+    """An application-defined error class and its attributes (`router/_error_classes.py`)."""
 
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
-    """`module:qualname` of the class and its bases outside microos, the most specific first."""
+    """The `module:qualname` of the class and its non-microos bases, most specific first."""
     fields: dict[str, bytes]
-    """Encoded attributes by name. Empty bytes stand for a value that could not be sent."""
+    """The encoded attributes, keyed by name. Empty bytes mark a value that couldn't be sent."""
 
 
 class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An error that made a handler fail. The fields are those of `FailureFrame`."""
+    """One error in the chain that made a handler fail. See `FailureFrame` for the fields."""
 
     error: ShortString
     reason: ShortString
@@ -187,44 +192,44 @@ class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FailureFrame(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """The error of a call. `failure.py` converts errors to and from this frame."""
+    """The error of a failed call. `failure.py` converts exceptions to and from this frame."""
 
     id: Id
     load: LoadReport | None
     error: ShortString
-    """Name of the class in `microos.errors`."""
+    """The name of a class in `microos.errors`."""
     reason: ShortString
     message: Annotated[str, Meta(max_length=MESSAGE_BYTES)]
     retry_after: Annotated[float, Meta(ge=-1.0, le=1e9)] = -1.0
-    """How long to wait before a retry [s]; -1: unspecified."""
+    """Seconds to wait before retrying, or -1 if unspecified."""
     facts: Facts | None = None
     blobs: Blobs | None = None
-    """The facts that are bytes. msgspec cannot decode a union of text and bytes."""
+    """Facts with bytes values, kept apart because msgspec can't decode `str | bytes`."""
     subclass: ErrorSubclass | None = None
     causes: Annotated[list[ErrorCause], Meta(max_length=CAUSES_MAX)] = []
     """The `__cause__` chain of a `RemoteError`, ending with the root cause."""
 
 
 class ChunkFrame(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """More of a body."""
+    """The next part of a chunked body."""
 
     id: Id
     of_call: bool
-    """True: of the Call with that id, sent by the caller. False: of the Answer."""
+    """True if this continues a `CallFrame`, and False if it continues a `ResponseFrame`."""
     offset: Count
-    """Position of `data` in the body [bytes]."""
+    """The byte offset of `data` within the body."""
     data: Annotated[bytes, Meta(min_length=1, max_length=limits.RPC_CHUNK)]
 
 
 class CancelFrame(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Stop the handler of a call. The callee sends no answer."""
+    """A request to stop a call's handler. The callee doesn't respond."""
 
     id: Id
     reason: CancelReason
 
 
 class ClockRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Ask the caller for a reading of its clock."""
+    """A request for a reading of the caller's clock."""
 
     requested_ms: Count
     """The callee's monotonic clock."""
@@ -250,4 +255,4 @@ Frame: TypeAlias = (
 )
 
 decode_frame: Decoder[Frame] = Decoder(Frame)
-"""Return the frame in a body of the channel. Raises RemoteProtocolError if it is invalid."""
+"""Decodes one frame of the RPC channel, raising `RemoteProtocolError` if it is malformed."""

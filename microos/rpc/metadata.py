@@ -1,10 +1,24 @@
-"""The metadata of calls and answers: pairs of texts whose keys compare without case."""
+"""Call and response metadata: string pairs with case-insensitive keys."""
 
 from collections.abc import Iterator, Mapping, MutableMapping
 
 
 class Metadata(MutableMapping[str, str]):
-    """A dictionary that stores its keys in lower case, as HTTP headers and gRPC metadata do."""
+    """A case-insensitive mapping of strings, like HTTP headers or gRPC metadata.
+
+    Keys are stored in lowercase. Handlers and middleware receive a call's metadata in this form.
+
+    Args:
+        pairs: The initial keys and values. Defaults to none.
+
+    Example:
+        >>> from microos.service import Metadata
+        >>> metadata = Metadata({"X-Tenant": "acme"})
+        >>> metadata["x-TENANT"]
+        'acme'
+        >>> list(metadata)
+        ['x-tenant']
+    """
 
     __slots__ = ("_pairs",)
 

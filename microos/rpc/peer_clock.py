@@ -1,18 +1,18 @@
 """Converts a caller's deadline to the callee's clock, however long the call was in transit.
 
-A call carries its remaining time, which would start again after a wait in the caller's outbox or in
-the socket of a stopped callee. So it also carries the time at which it was sent, on the caller's
+A call carries its remaining time, but that alone would ignore any time spent in the caller's outbox
+or in the socket buffer of a suspended callee. So it also carries its send time on the caller's
 monotonic clock, and the callee tracks the smallest *offset* (arrival time - send time) it has seen.
 
-A call whose offset is close to that minimum was prompt and starts immediately. A larger offset
-proves nothing, because the clocks may have drifted or the caller's machine may have been asleep.
-The callee therefore holds such a call, like the first one on a connection, and reads the caller's
-clock before it deducts anything:
+A call whose offset is close to that minimum arrived promptly and starts immediately. A larger
+offset proves nothing, because the clocks may have drifted or the caller's machine may have been
+asleep. The callee therefore holds such a call, as it does the first one on a connection, and reads
+the caller's clock before deducting anything:
 
-    caller                          callee
-    Call(sent) ───── delayed ─────▶ held
-               ◀─── ClockRequest ── asked
-    ClockResponse(asked, sent) ───▶ started with the time that is left, or rejected
+    caller                              callee
+    CallFrame(sent) ──── delayed ─────▶ held
+                   ◀─── ClockRequest ── requested
+    ClockResponse(requested, sent) ───▶ started with the remaining time, or rejected
 
 Source: Cristian, "Probabilistic Clock Synchronization" (1989).
 """
@@ -31,7 +31,7 @@ DRIFT = 200e-6
 """Typical drift between two clocks. It could hide a delay, so idle time uses up the tolerance."""
 
 ROUND_TRIP_MAX = 0.3
-"""Seconds after which a `ClockResponse` may have been delayed itself."""
+"""If the round trip takes more seconds than this, the `ClockResponse` was probably delayed too."""
 
 
 class PeerClock:
@@ -42,10 +42,10 @@ class PeerClock:
     def __init__(self, same_clock: bool) -> None:
         self._offset = 0.0 if same_clock else -inf
         self._confirmed = inf
-        """When a call or a response last agreed with the offset."""
+        """When a call or a clock response last confirmed the offset."""
 
     def is_prompt(self, call: CallFrame, deadline: float) -> bool:
-        """Return whether `deadline`, the call's arrival time plus its budget, needs no check."""
+        """Return whether `deadline`, the call's arrival time plus its budget, can be trusted."""
         if call.sent_ms is None or call.budget_ms == FOREVER_MS:
             return True
         budget = call.budget_ms / 1000.0
@@ -62,8 +62,9 @@ class PeerClock:
     def synchronize(self, response: ClockResponse, now: float) -> None:
         """Update the offset from a reading of the caller's clock."""
         requested, sent = response.requested_ms / 1000.0, response.sent_ms / 1000.0
-        # The true offset is between `asked - sent` and `now - sent`, and the upper bound expires
-        # nothing early. After a slow round trip, an earlier estimate in that range is better.
+        # The true offset lies between `requested - sent` and `now - sent`, and using the upper
+        # bound never expires a call early. After a slow round trip, an earlier estimate in that
+        # range is more accurate.
         if (
             now - requested <= ROUND_TRIP_MAX
             or not requested - TOLERANCE <= self._offset + sent <= now
