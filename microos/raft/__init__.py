@@ -1,1 +1,1 @@
-"""Raft consensus, replicated state machines and cluster bootstrap, as pure cores."""
+"""Sans-I/O cores for Raft consensus, replicated state machines and cluster bootstrap."""

@@ -1,9 +1,9 @@
-"""Hands committed entries to the state machines in order and tracks what they have applied.
+"""Feeds committed entries to the state machines in order and tracks how far they have got.
 
-    log   1 … applied … handed … commit … last
-                   └ in progress ┘  └ waits: not durable here, or over the byte limit
+    log   1 … applied … submitted … commit … last
+                   └ in flight ┘     └ waiting: not yet durable locally, or over the byte limit
 
-Source: the rules are those of etcd-io/raft, log.go.
+Source: etcd-io/raft, log.go.
 """
 
 from __future__ import annotations
@@ -14,35 +14,35 @@ from microos.raft.log import RaftLog, entry_size
 
 
 class ApplyQueue:
-    """Tracks which entries of one member are applied and which are being applied."""
+    """Tracks which entries a member has applied and which it is still applying."""
 
     def __init__(self, log: RaftLog, *, applied: Index, bytes_max: int) -> None:
-        """Start with no entry in progress.
+        """Create a queue with no entries in flight.
 
         Args:
             log: The member's log.
             applied: Index of the last entry that the state machines have applied.
-            bytes_max: Bytes that may be in progress. A larger entry is applied alone.
+            bytes_max: Limit on the bytes in flight. An entry that exceeds it is applied alone.
         """
         self._log = log
         self._bytes_max = bytes_max
         self._bytes = 0
         self.applied = applied
         self.handed = applied
-        """Index of the last entry handed to the state machines."""
+        """Index of the last entry submitted to the state machines."""
 
     def has_next(self, commit: Index) -> bool:
-        """Return whether there are further entries to apply, perhaps only later."""
+        """Return whether entries are waiting to be applied, even if they are held back for now."""
         return min(commit, self._log.stable) > self.handed
 
     def hand_out(self, commit: Index) -> tuple[RaftEntry, ...]:
-        """Return the next entries to apply: committed, durable here and within the byte limit."""
+        """Return the next entries that are committed, durable locally and within the byte limit."""
         high = min(commit, self._log.stable)
         free = self._bytes_max - self._bytes
         if self._log.pending is not None or high <= self.handed or free <= 0:
             return ()
         entries = self._log.slice(Index(self.handed + 1), high, bytes_max=free)
-        # An entry above the limit is applied alone, when nothing else is in progress.
+        # An oversized entry has to wait until nothing else is in flight.
         if self._bytes and entry_size(entries[0]) > free:
             return ()
         self.handed = entries[-1].index
@@ -52,14 +52,14 @@ class ApplyQueue:
     def done(self, index: Index) -> None:
         """Record that the state machines have applied the entries up to `index`."""
         assert self.applied < index <= self.handed
-        # A received snapshot may have replaced these entries in the log since.
+        # A snapshot from the leader may have replaced these entries in the meantime.
         low = max(Index(self.applied + 1), self._log.first_index)
         self.applied = index
         if low <= index:
             self._bytes -= sum(map(entry_size, self._log.slice(low, index)))
 
     def replaced(self) -> None:
-        """Record that a received snapshot has replaced the log, so its entries no longer count."""
+        """Reset the byte count, because a snapshot from the leader has replaced the log."""
         self._bytes = 0
 
     def restored(self, index: Index) -> None:

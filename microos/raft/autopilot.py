@@ -1,37 +1,36 @@
-"""Decides which change of the voters and learners is due, as a pure function of the leader's view.
+"""Autopilot: chooses the next membership change as a pure function of the leader's view.
 
-The leader calls `next_action` regularly. No state is kept between calls. The first of these
-steps that applies is taken:
+The leader calls `next_action` periodically, and no state is kept between calls. The first rule
+that applies wins:
 
-1. A leader that is leaving, or no longer eligible, transfers its leadership. So does one that
-   cannot reach a member although others can.
-2. Live nodes that are not members become learners, until `copies` nodes hold the log. The others
-   are observers, which follow one of these nodes. If nearly all holders are stopping, observers
-   become learners too.
-3. Learners that left, or have been dead for `dead_after`, are removed. So are surplus ones.
-4. Voters that left are replaced or removed at once, even if only one voter remains.
-   Voters that have been dead for `dead_after` are replaced by learners that have caught
-   up. If there is no such learner, a dead voter stays, unless the group tolerates more
-   failures without it (two dead of five). Deaths alone therefore never reduce three
-   voters to one.
-5. Learners are promoted until 1, 3 or 5 nodes vote, depending on the number of nodes.
-6. If nodes have left and there are too many voters, some become learners.
-7. A voter is exchanged for a better learner.
+1. A leader that is leaving or no longer eligible transfers leadership, as does a leader that can't
+   reach a member which gossip reports as alive.
+2. Live nodes outside the group become learners until `copies` nodes hold the log. The rest are
+   observers, which stream state from a log holder. If nearly all log holders are shutting down,
+   observers become learners too.
+3. Learners that have left or been dead for `dead_after` are removed, as are surplus learners.
+4. Voters that have left are replaced or removed immediately, even if only one voter remains. Voters
+   that have been dead for `dead_after` are replaced by caught-up learners. Without a replacement, a
+   dead voter stays unless removing it improves the failure tolerance (two dead out of five), so
+   deaths alone never shrink three voters to one.
+5. Learners are promoted until there are 1, 3 or 5 voters, depending on the cluster size.
+6. Surplus voters are demoted to learners after nodes have left.
+7. A voter is swapped for a better learner.
 
-Steps 5, 6 and 7 wait until the group has been stable for a while. Each step is one
-joint change. A change is proposed only if most voters after it are live and have the
-log. So the group can always commit the next change.
+Rules 5 to 7 apply only after a stabilization period. Each rule yields a single joint change, which
+is proposed only if a majority of the resulting voters is live and caught up, so that the group can
+always commit the next change.
 
-A stopped node returns with its data and keeps its vote, like a node that is dead for a
-short time. It is replaced only if the other voters are no majority without it.
+A stopped node is expected to return with its data and keeps its vote, like a node that is briefly
+dead. It is replaced only if the other voters don't form a quorum without it.
 
-Nodes with a data directory are preferred as voters, because a node without one loses
-its vote and its log when its process ends. As soon as one of them votes, only such
-nodes are eligible. Among equals, the order is: not stopping, other regions, other
-zones, other hosts, longest uptime.
+Nodes with a data directory are preferred as voters, because the others lose their vote and their
+log when their process exits. Once such a node is a voter, only such nodes are eligible. Ties go
+to nodes that aren't shutting down, then to those in a different region, zone and host, and finally
+to the longest uptime.
 
 Source: Ongaro, dissertation, §4.2.1 (catching up), §4.4; HashiCorp's raft-autopilot for
-dead-server cleanup and stabilisation time.
+dead server cleanup and the stabilization time.
 """
 
 from collections import Counter
@@ -53,69 +52,69 @@ LEARNERS_PER_CHANGE = 64
 """Maximum number of learners that one change adds or removes."""
 
 STAYING_HOLDERS_MIN = 3
-"""Observers become learners, even beyond `copies`, until this many holders aren't stopping."""
+"""Observers are promoted, even beyond `copies`, until this many log holders are staying."""
 
 STABILIZATION_RATIO = 1 / 3
-"""Steps 5 to 7 wait for this × `dead_after` of stability; 10 s by default."""
+"""Stabilization period for rules 5 to 7, as a fraction of `dead_after` (10 s by default)."""
 
 
 class MemberHealth(msgspec.Struct, frozen=True):
-    """The gossip state of one node."""
+    """A node's state according to gossip."""
 
     state: Literal["alive", "suspect", "dead", "stopped", "left"]
     """`stopped` and `left` also apply to a node that is still shutting down."""
     since: float
-    """Start of this state, on the leader's clock [s]."""
+    """When the node entered this state, in seconds on the leader's clock."""
     durable: bool | None = True
     """Whether the node has a data directory; None if it has not announced that yet."""
     zone: str = ""
-    """Nodes of one zone fail together, and so do those of one region. Empty if unknown."""
+    """The node's failure domain, which also determines its region. Empty if unknown."""
     host: str = ""
     writable: bool = True
     """Whether the node can write to its disk."""
     cluster_version: int = CLUSTER_VERSION
-    """The newest feature level that it supports."""
+    """The highest cluster version that the node supports."""
     linked: bool = True
-    """Whether the leader has a link to it."""
+    """Whether the leader has a link to the node."""
     draining: bool = False
-    """Whether its shutdown has begun. It still takes part until it is `stopped` or has `left`."""
+    """Whether the node is shutting down. It participates until it is `stopped` or has `left`."""
 
 
 class ReplicationStatus(msgspec.Struct, frozen=True):
     """The leader's view of one node's log."""
 
     match: Index
-    """The last entry known to be in its log."""
+    """Index of the last entry known to be in the node's log."""
     recent_active: bool
-    """Whether the node answered within the last election timeout."""
+    """Whether the node has responded within the last election timeout."""
     last_contact: float
-    """Time of the node's last message, on the leader's clock [s]."""
+    """When the node's last message arrived, in seconds on the leader's clock."""
 
 
 class AutopilotInput(msgspec.Struct, frozen=True):
-    """The complete input of the decision."""
+    """Everything that `next_action` bases its decision on."""
 
     now: float
-    """On the leader's clock [s]."""
+    """The current time, in seconds on the leader's clock."""
     me: NodeId
-    """The leader's id."""
+    """The leader's node ID."""
     configuration: Configuration
     """The applied configuration."""
     members: Mapping[NodeId, MemberHealth]
-    """State by gossip. The leader itself may be missing."""
+    """The gossip state of each node, which may omit the leader."""
     progress: Mapping[NodeId, ReplicationStatus]
-    """All voters and learners. The leader itself may be missing."""
+    """The replication status of each voter and learner, which may omit the leader."""
     commit: Index
     own_term_committed: bool
     """Whether an entry of the leader's own term is committed."""
     pending: bool
     """Whether a configuration change or a leadership transfer is in progress."""
     healthy_since: float
-    """Start of the time during which this leader has had a majority of answering voters [s]."""
+    """The time since which this leader has continuously heard from a quorum."""
     dead_after: float
-    """A node is replaced after it was dead in gossip and silent to the leader for this long [s]."""
+    """Seconds that a node must be both dead in gossip and silent to the leader to be replaced."""
     wanted: int = 0
-    """Number of voters: 1, 3 or 5; 0 to derive it from the number of nodes."""
+    """The desired number of voters (1, 3 or 5), or 0 to derive it from the cluster size."""
     copies: int = 64
     """How many nodes hold the log, voters included."""
     durable_only: bool = False
@@ -123,13 +122,13 @@ class AutopilotInput(msgspec.Struct, frozen=True):
 
 
 class LeadershipTransfer(msgspec.Struct, frozen=True):
-    """Transfer the leadership to this voter."""
+    """A decision to transfer leadership to the voter `to`."""
 
     to: NodeId
 
 
 def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfer | None:
-    """Return the change or transfer that is due, or None.
+    """Return the next configuration change or leadership transfer, or None if none is needed.
 
     Cost: O(members).
     """
@@ -139,7 +138,7 @@ def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfe
     if 2 * sum(_is_caught_up(view, node_id) for node_id in configuration.voters) <= len(
         configuration.voters
     ):
-        return None  # Without a majority no change can be committed.
+        return None  # No change can be committed without a quorum.
     durable_only = any(
         node_id in view.members
         and view.members[node_id].durable
@@ -156,7 +155,7 @@ def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfe
 
 
 def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeId:
-    """Return the voter that shall lead next: if possible, in the same region."""
+    """Return the voter that should lead next, preferring one in the same region."""
     regions = {node: region_of(member.zone) for node, member in view.members.items()}
 
     def order(node_id: NodeId) -> tuple[object, ...]:
@@ -165,7 +164,7 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
             not _is_eligible(view, node_id),
             regions.get(node_id) != regions.get(view.me),
             -view.progress[node_id].match,
-            node_id < view.me,  # Else, two leaders that are cut off would take turns.
+            node_id < view.me,  # Otherwise two isolated leaders would take turns forever.
             node_id,
         )
 
@@ -173,9 +172,10 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
 
 
 def _is_isolated(view: AutopilotInput) -> bool:
-    """Return whether the network between the leader and a living member is broken.
+    """Return whether the leader is partitioned from a live member.
 
-    Another voter may reach that member. If none does, each leads for at least `dead_after`.
+    Another voter may be able to reach that member. If none can, leadership rotates, but no more
+    often than every `dead_after` seconds.
     """
 
     def is_unreachable(node_id: NodeId) -> bool:
@@ -183,7 +183,7 @@ def _is_isolated(view: AutopilotInput) -> bool:
         if node_id == view.me or member is None or member.state != "alive" or member.linked:
             return False
         silent_since = view.healthy_since if progress is None else progress.last_contact
-        # A member that was away itself soon has a link again.
+        # Allow a member that has just returned some time to reconnect.
         unlinked = view.now - max(member.since, silent_since)
         return unlinked >= view.dead_after * STABILIZATION_RATIO
 
@@ -194,7 +194,7 @@ def _is_isolated(view: AutopilotInput) -> bool:
 def common_cluster_version(
     configuration: Configuration, members: Mapping[NodeId, MemberHealth]
 ) -> int:
-    """Return the newest feature level that all members of the group and all live nodes support."""
+    """Return the highest cluster version that all group members and live nodes support."""
     alive = [node_id for node_id, member in members.items() if member.state == "alive"]
     nodes = dict.fromkeys((*configuration.members(), *alive))
     return min((members[n].cluster_version if n in members else 1 for n in nodes), default=1)
@@ -206,7 +206,7 @@ def common_cluster_version(
 def log_holders(
     configuration: Configuration, members: Mapping[NodeId, MemberHealth]
 ) -> list[NodeId]:
-    """Return the members of the group that have their copy of the log, or may return with it."""
+    """Return the group members that still have their log or may come back with it."""
 
     def is_lost(member: MemberHealth) -> bool:
         return member.state == "left" or (member.state == "dead" and member.durable is False)
@@ -215,7 +215,7 @@ def log_holders(
 
 
 def _learners(view: AutopilotInput) -> ConfigurationChange | None:
-    """Return the change of the learners that is due, or None."""
+    """Return the next change to the learners, if one is needed."""
     configuration = view.configuration
     known = dict.fromkeys(configuration.members())
     holding = [
@@ -225,7 +225,7 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
     room = max(0, view.copies - (len(holding) - len(learners)))
     chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
-    # Stopping nodes keep their places, so without this the log would have nowhere to go.
+    # Stopping nodes still count toward `copies`, so the log could otherwise have nowhere to go.
     staying = [node_id for node_id in holding if not _is_stopping(view, node_id)]
     lacking = min(STAYING_HOLDERS_MIN, view.copies) - len(staying)
     if lacking >= 0:
@@ -243,7 +243,7 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
 def _best_learners(
     view: AutopilotInput, learners: list[NodeId], outside: list[NodeId], room: int
 ) -> list[NodeId]:
-    """Return the nodes that shall be learners, out of the present ones and those outside."""
+    """Choose up to `room` learners from the current learners and the nodes outside the group."""
     nodes = [*learners, *outside]
     if len(nodes) <= room:
         return nodes
@@ -256,7 +256,7 @@ def _best_learners(
             node,
         ),
     )
-    # Voters are chosen among the learners. So each region and each zone needs copies of the log.
+    # Voters are promoted from the learners, so spread the learners across regions and zones.
     zones = {node: member.zone for node, member in members.items()}
     for place_of in (str, region_of):
         place = {node: place_of(zone) for node, zone in zones.items()}
@@ -274,13 +274,13 @@ def _best_learners(
 
 
 def _voters(view: AutopilotInput) -> ConfigurationChange | None:
-    """Return the change of the voters that is due, or None."""
+    """Return the next change to the voters, if one is needed."""
     before = view.configuration.voters
     is_stable = view.now - view.healthy_since >= view.dead_after * STABILIZATION_RATIO
     voting = _replace_decommissioned(view)
     if is_stable and voting == list(before):
         voting = _add_voters(view)
-    # A leader without a data directory first transfers its leadership to a better voter.
+    # A leader without a data directory must first transfer leadership to a better voter.
     if (is_stable or len(voting) < len(before)) and _is_eligible(view, view.me):
         voting = _drop_voters(view, voting)
     if is_stable and voting == list(before):
@@ -289,7 +289,7 @@ def _voters(view: AutopilotInput) -> ConfigurationChange | None:
 
 
 def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
-    """Return the voters after replacing or removing those that are gone."""
+    """Return the voters after replacing or removing the decommissioned ones."""
     before = view.configuration.voters
     voting = [node_id for node_id in before if not _has_left(view, node_id)]
     missing = max(0, min(len(before), _target_size(view)) - len(voting))
@@ -302,9 +302,9 @@ def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
             spare, *_ = (*_best_spares(view, others, 1), node_id)
             voting = [spare if n == node_id else n for n in voting]
     dead = [node_id for node_id in dead if node_id in voting]
-    # Without a replacement, dead voters are removed if the group then tolerates more failures.
-    # That takes one dead voter of an even number, because 4 and 5 voters need the same
-    # majority. It takes two of an odd number.
+    # Dead voters without a replacement are removed only if that improves the failure tolerance.
+    # Because 4 and 5 voters need the same quorum, that means removing one from an even number of
+    # voters, or two from an odd number.
     while len(dead) >= (drop := 1 + len(voting) % 2):
         voting = [node_id for node_id in voting if node_id not in dead[:drop]]
         dead = dead[drop:]
@@ -312,7 +312,7 @@ def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
 
 
 def _add_voters(view: AutopilotInput) -> list[NodeId]:
-    """Return the voters and as many long-lived learners as are needed for the target size."""
+    """Return the voters, topped up to the target size with stable learners."""
     voting = list(view.configuration.voters)
     spares = _best_spares(view, voting, 5, long_lived=True)
     size = voters_for(max(1, min(_target_size(view), len(voting) + len(spares))), view.wanted)
@@ -320,10 +320,10 @@ def _add_voters(view: AutopilotInput) -> list[NodeId]:
 
 
 def _swap_voter(view: AutopilotInput) -> list[NodeId]:
-    """Return the voters with at most one of them exchanged for a better learner."""
+    """Return the voters with at most one of them swapped for a better learner."""
     voting = list(view.configuration.voters)
-    # The leader is exchanged only if it is the only voter. Otherwise it first transfers its
-    # leadership.
+    # The leader is swapped only if it is the sole voter; otherwise it has to transfer leadership
+    # first.
     for node_id in [other for other in voting if other != view.me] or voting:
         others = [other for other in voting if other != node_id]
         for spare in _best_spares(view, others, 1, long_lived=True):
@@ -333,10 +333,9 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
 
 
 def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
-    """Return `voting` without surplus voters. The least useful ones go first, the leader never."""
+    """Return `voting` without its least useful surplus voters. The leader is never dropped."""
     dead = sum(_is_decommissioned(view, node) for node in voting)
-    # Dead voters that were kept count as present, because a death must not reduce the target
-    # size.
+    # Count the dead voters that were kept, because a death must not reduce the target size.
     excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.wanted)
     order = sorted((node for node in voting if node != view.me), reverse=True)
     order.sort(
@@ -355,7 +354,7 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
 
 
 def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:
-    """Return the change to these voters, or None if the group would lose its majority."""
+    """Return the change that makes `voting` the voters, or None if it would lose the quorum."""
     before = view.configuration.voters
     after = tuple(sorted(voting))
     if after == before or 2 * sum(_is_healthy(view, node_id) for node_id in after) <= len(after):
@@ -368,11 +367,11 @@ def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChan
     )
 
 
-# Properties of nodes.
+# Node predicates.
 
 
 def _is_caught_up(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node answers and has the log, so that it counts for a majority."""
+    """Return whether the node is responsive and current enough to count toward a quorum."""
     if node_id == view.me:
         return True
     progress = view.progress.get(node_id)
@@ -382,7 +381,7 @@ def _is_caught_up(view: AutopilotInput, node_id: NodeId) -> bool:
 
 
 def _is_healthy(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node can serve as a voter from now on."""
+    """Return whether the node is fit to serve as a voter."""
     member = view.members.get(node_id)
     if member is None:
         return node_id == view.me
@@ -408,7 +407,7 @@ def _is_stopping(view: AutopilotInput, node_id: NodeId) -> bool:
 
 
 def _is_decommissioned(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node left, or was dead or stopped and silent for `dead_after`."""
+    """Return whether the node has left, or has been down and silent for `dead_after`."""
     if node_id == view.me or _has_left(view, node_id):
         return _has_left(view, node_id)
     member = view.members.get(node_id)
@@ -422,16 +421,13 @@ def _is_decommissioned(view: AutopilotInput, node_id: NodeId) -> bool:
 
 
 def _is_eligible(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node may vote. A node that has not announced its data directory may."""
+    """Return whether the node may vote, assuming that it is durable until it says otherwise."""
     member = view.members.get(node_id)
     return not view.durable_only or member is None or member.durable is not False
 
 
 def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
-    """Return the disadvantages of `node` as a voter together with `voting`.
-
-    The lowest value is best.
-    """
+    """Score the drawbacks of adding this node to `voting`. Lower is better."""
     member = view.members.get(node_id)
     others = [view.members[other] for other in voting if other in view.members]
     if member is None:
@@ -448,11 +444,11 @@ def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) 
 def _best_spares(
     view: AutopilotInput, voting: Iterable[NodeId], count: int, *, long_lived: bool = False
 ) -> list[NodeId]:
-    """Return the learners that are the best additions to `voting`, the best first.
+    """Return the learners that would be the best additions to `voting`, best first.
 
     Args:
-        count: Maximum number of learners.
-        long_lived: Only learners that have been alive for the stabilisation time.
+        count: Maximum number of learners to return.
+        long_lived: Consider only learners that have been alive for the stabilization period.
     """
     latest = view.now - view.dead_after * STABILIZATION_RATIO if long_lived else inf
     spares = {
@@ -485,7 +481,7 @@ def _best_spares(
 
 
 def _count_eligible(view: AutopilotInput) -> int:
-    """Return the number of nodes that may vote, including those that are away for a short time."""
+    """Return the number of nodes that may vote, including those that are only briefly down."""
     live = [n for n, m in view.members.items() if m.state in ("alive", "suspect")]
     known = dict.fromkeys((*live, *view.configuration.members(), view.me))
     return sum(

@@ -1,25 +1,25 @@
 """Cluster bootstrap: the seed nodes agree on exactly one new cluster.
 
-All nodes are configured with the same seed addresses. These addresses, sorted, are the
-*acceptors*; the node that listens at an address acts for it. The acceptors choose one
-value with single-decree Paxos: the id and the first voters of the cluster. Any two
-majorities of a fixed list share an acceptor, which remembers the value.
+Every node is configured with the same seed addresses. Sorted, these are the *acceptors*, each
+represented by whichever node listens at that address. They run single-decree Paxos to choose the
+cluster's ID and initial voters. Any two majorities of a fixed list share an acceptor, which
+remembers the value.
 
     proposer                               every acceptor
-      Prepare(ballot) ───────────────────▶ promise, on disk, then
-      ◀───────── Promise(what it accepted)
-      Accept(ballot, cluster) ───────────▶ accept, on disk, then
+      Prepare(ballot) ───────────────────▶ persist the promise, then
+      ◀────────── Promise(accepted value)
+      Accept(ballot, cluster) ───────────▶ persist the value, then
       ◀───────────────────────── Accepted
-      a majority: chosen; Chosen(cluster) to all
+      chosen by a majority: broadcast Chosen(cluster)
 
-The first live acceptor in the list proposes once a majority of the acceptors has been
-reachable for `quiet` seconds, unless it hears of a cluster. Each further acceptor waits
-`RANK_DELAY` longer than the one before it. These delays only avoid competing proposals;
-any order is safe. An acceptor that has promised and receives no result proposes again
-with a higher ballot. So a proposer that fails half-way blocks nothing.
+The first live acceptor in the list proposes once a majority has been reachable for `quiet`
+seconds, unless it discovers an existing cluster, and each subsequent acceptor waits `RANK_DELAY`
+longer. These delays only avoid dueling proposers; safety doesn't depend on them. An acceptor that
+has made a promise but never learns the result proposes with a higher ballot, so a proposer that
+crashes halfway can't block the bootstrap.
 
-Limitation: an acceptor that loses its disk before the bootstrap has ended may break its
-promise. The list must therefore name nodes that keep their disk until then.
+An acceptor that loses its disk during the bootstrap may break its promise, so the seeds must keep
+their disks until it completes.
 
 Source: Lamport, "Paxos Made Simple" (2001), §2.
 """
@@ -47,10 +47,10 @@ from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
 
 RANK_DELAY = 2.0
-"""Additional delay of each live acceptor compared with the one before it [s]."""
+"""Seconds that each live acceptor waits beyond the one before it in the list."""
 
 ROUND_TIMEOUT = 1.0
-"""The next round begins 1 to 2 × this time after the last one, own or another's [s]."""
+"""Seconds between rounds, whoever proposed them, before jitter of up to 100% is added."""
 
 _Id = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
@@ -62,21 +62,21 @@ class InitialCluster(msgspec.Struct, frozen=True, array_like=True):
     """The value that a bootstrap chooses."""
 
     id: _Id
-    """Random. It stays the same in all epochs."""
+    """A random ID that stays the same across epochs."""
     epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
     voters: _Voters = ()
-    """The first voters, sorted: 1, 3 or 5. Empty if only the id is known."""
+    """The 1, 3 or 5 initial voters, sorted. Empty if only the ID is known."""
     seed_digest: int = 0
     """Digest of the acceptors that chose the value; 0 if there was no vote."""
 
     def mark(self) -> SnapshotMark:
-        """Return the position of the snapshot that begins the log of every first voter."""
+        """Return the position of the snapshot that each initial voter's log starts from."""
         assert self.voters
         return SnapshotMark(Index(1), Term(1), Configuration(voters=self.voters))
 
 
 class PaxosBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The number of a round. Ballots are ordered, and no two proposers share one."""
+    """A proposal number. Ballots are totally ordered, and no two proposers share one."""
 
     counter: _Count = 0
     acceptor: _Count = 0
@@ -86,18 +86,18 @@ _NONE = PaxosBallot()
 
 
 class BootstrapState(msgspec.Struct, frozen=True, array_like=True):
-    """The state of an acceptor that must survive a restart until the bootstrap has ended."""
+    """The acceptor state that must survive a restart until the bootstrap completes."""
 
     acceptors: _Acceptors
-    """The list for which the ballots are valid."""
+    """The acceptor list that the ballots belong to."""
     promised: PaxosBallot = _NONE
     accepted: PaxosBallot = _NONE
     value: InitialCluster | None = None
     """The value accepted with ballot `accepted`."""
 
 
-# Messages. All except `BootstrapChosen` identify the list of acceptors, because ballots are valid for
-# one list only.
+# Messages. Ballots are valid for only one acceptor list, so every message except `BootstrapChosen`
+# identifies its list.
 
 
 class BootstrapPrepare(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -106,7 +106,7 @@ class BootstrapPrepare(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class BootstrapPromise(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Promises to ignore lower ballots, and reports the value accepted so far."""
+    """Phase 1b: a promise to ignore lower ballots, with the value accepted so far."""
 
     ballot: PaxosBallot
     seed_digest: int
@@ -149,7 +149,7 @@ BootstrapMessage = (
 )
 decode_bootstrap_message: Decoder[BootstrapMessage] = Decoder(BootstrapMessage)
 
-# Notes.
+# Diagnostic events.
 
 
 class BootstrapRoundStarted(msgspec.Struct, frozen=True):
@@ -157,7 +157,7 @@ class BootstrapRoundStarted(msgspec.Struct, frozen=True):
 
 
 class BootstrapRoundLost(msgspec.Struct, frozen=True):
-    """Too few acceptors answered in time, or one had promised a higher ballot."""
+    """Too few acceptors responded in time, or one had already promised a higher ballot."""
 
     ballot: PaxosBallot
     promises: int
@@ -165,7 +165,7 @@ class BootstrapRoundLost(msgspec.Struct, frozen=True):
 
 
 class AcceptorsDiffer(msgspec.Struct, frozen=True):
-    """Another node has a different list of seeds. Both cannot bootstrap a cluster together."""
+    """Another node has a different seed list, so the two can't bootstrap a cluster together."""
 
     sender: Address
     theirs: tuple[Address, ...]
@@ -173,45 +173,45 @@ class AcceptorsDiffer(msgspec.Struct, frozen=True):
 
 
 class AcceptorsChanged(msgspec.Struct, frozen=True):
-    """This node accepted a value under another list of seeds, so it does not propose now."""
+    """This node accepted a value under a different seed list, so it no longer participates."""
 
     before: tuple[Address, ...]
     now: tuple[Address, ...]
 
 
 class BootstrapEnded(msgspec.Struct, frozen=True):
-    """The cluster is known. `chosen_here`: this node counted the votes itself."""
+    """The cluster is known. `chosen_here` is true if this node was the successful proposer."""
 
     cluster: InitialCluster
     chosen_here: bool
 
 
 class BootstrapEffects(msgspec.Struct):
-    """The output of one turn, to be processed in this order."""
+    """The effects of one turn, which the driver must process in field order."""
 
     persist: BootstrapState | None = None
-    """Make this durable before sending any message."""
+    """State that must be durable before any message is sent."""
     messages: list[tuple[Address, BootstrapMessage]] = []
     bootstrapped: InitialCluster | None = None
-    """The cluster, returned once. It has no voters if only its id is known."""
+    """The resulting cluster, reported once. It has no voters if only its ID is known."""
     notes: list[object] = []
 
 
 class _PaxosRound(msgspec.Struct):
-    """The running round of this proposer."""
+    """The round that this node is currently proposing."""
 
     ballot: PaxosBallot
     deadline: float
     promises: dict[Address, tuple[PaxosBallot, InitialCluster | None]]
     value: InitialCluster | None = None
-    """The proposed value; None while promises are collected."""
+    """The proposed value, or None while promises are still being collected."""
     acceptances: dict[Address, None] = msgspec.field(default_factory=dict)
 
 
 class Bootstrap:
-    """One node's part in the bootstrap.
+    """The bootstrap state machine of one node.
 
-    Acceptors vote and propose; other nodes only wait for the result.
+    Acceptors both vote and propose, while other nodes only wait for the result.
     """
 
     def __init__(
@@ -226,18 +226,18 @@ class Bootstrap:
         cluster_id: bytes,
         now: float,
     ) -> None:
-        """Start, or continue after a restart.
+        """Start the bootstrap, or resume it after a restart.
 
         Args:
-            me: This node.
-            acceptor: The acceptor for which this node acts; None to wait for the result only.
-            acceptors: The same addresses on every node, in any order; empty to wait for the result
-                only.
-            state: The state persisted before the restart.
-            settings: Provide `quiet` and `voters`.
-            random: For the jitter between rounds.
+            me: This node's ID.
+            acceptor: The acceptor that this node represents, or None to only wait for the result.
+            acceptors: The seed addresses, which must be the same on every node but may be in any
+                order. If empty, the node only waits for the result.
+            state: The state persisted before the restart, if any.
+            settings: Supplies `quiet` and `voters`.
+            random: Source of the jitter between rounds.
             cluster_id: 16 random bytes.
-            now: Clock of the node [s].
+            now: The node's clock, in seconds.
         """
         self._me = me
         self._acceptors = tuple(sorted(set(acceptors)))
@@ -252,11 +252,11 @@ class Bootstrap:
         self._out = BootstrapEffects()
         self._state = self._resumed(state)
         self._highest = self._state.promised
-        """The highest known ballot."""
+        """The highest ballot seen so far."""
         self._seen: dict[Address, NodeId] = {}
         self._eligible: tuple[NodeId, ...] = ()
         self._majority_since = inf
-        """When a majority of the acceptors became reachable; inf while there is none."""
+        """When a majority of the acceptors became reachable, or infinity if it isn't."""
         self._next_leap = self._not_before = now
         self._round: _PaxosRound | None = None
         self._cluster: InitialCluster | None = None
@@ -266,12 +266,12 @@ class Bootstrap:
         if state is None or state.acceptors == self._acceptors:
             return state or fresh
         if state.value is not None:
-            # A majority of the other list may have chosen this value. Another vote could create
-            # a second cluster.
+            # A majority of the old list may have chosen this value, so voting again could create a
+            # second cluster.
             self._out.notes.append(AcceptorsChanged(state.acceptors, self._acceptors))
             self._acceptor = None
-        # A promise without a value needs no action. Ballots of the other list are refused from
-        # now on.
+        # A promise without a value can be discarded, because ballots for the old list are ignored
+        # from now on.
         return fresh
 
     # Requests.
@@ -279,12 +279,12 @@ class Bootstrap:
     def seen(
         self, by_acceptor: Mapping[Address, NodeId], eligible: Sequence[NodeId], now: float
     ) -> None:
-        """Update the reachable acceptors and the nodes that could vote. Cost: O(acceptors).
+        """Update the reachable acceptors and the eligible voters. Cost: O(acceptors).
 
         Args:
-            by_acceptor: The live node at each acceptor. This node may be missing.
-            eligible: Live nodes that may become voters; empty for this node only.
-            now: Clock of the node [s].
+            by_acceptor: The live node at each acceptor address, which may omit this node.
+            eligible: The live nodes that may become voters. Empty means only this node.
+            now: The node's clock, in seconds.
         """
         self._seen = {
             acceptor: by_acceptor[acceptor]
@@ -300,7 +300,7 @@ class Bootstrap:
             self._majority_since = now
 
     def heard(self, cluster: InitialCluster, now: float) -> None:
-        """Stop, because gossip reports a cluster. Its voters are known if this node accepted it."""
+        """Adopt a cluster found by gossip, including its voters if this node accepted it."""
         accepted = self._state.value
         self._finish(
             accepted if accepted is not None and accepted.id == cluster.id else cluster,
@@ -310,7 +310,7 @@ class Bootstrap:
     # Input and output.
 
     def receive(self, message: BootstrapMessage, sender: Address, now: float) -> None:
-        """Process a message of the node that listens at `sender`. Invalid messages are ignored."""
+        """Process a message from the node at `sender`, ignoring it if it is invalid."""
         if isinstance(message, BootstrapChosen):
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
@@ -321,7 +321,7 @@ class Bootstrap:
             return
         ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
         if is_leap(ballot.counter, self._highest.counter):
-            # Follow in steps, one a second. Otherwise a flood could use up all ballots.
+            # Follow large jumps one step per second, so that a flood can't exhaust the ballots.
             if now >= self._next_leap:
                 self._next_leap = now + LEAP_INTERVAL
                 self._highest = PaxosBallot(self._highest.counter + LEAP)
@@ -337,7 +337,7 @@ class Bootstrap:
                 self._rejected(message, now)
 
     def wake(self, now: float) -> None:
-        """Abandon an overdue round, and start a new one if it is due."""
+        """Abandon a round that has timed out, and start a new one if it is due."""
         if self._round is not None and now >= self._round.deadline:
             self._abandon_round(now)
         if now >= self.deadline:
@@ -345,7 +345,7 @@ class Bootstrap:
 
     @property
     def deadline(self) -> float:
-        """When `wake` is to be called next [s]; inf while no majority of acceptors is reachable."""
+        """When to call `wake` next, or infinity while there is nothing to propose."""
         if self._cluster is not None or self._acceptor is None:
             return inf
         if self._round is not None:
@@ -353,7 +353,7 @@ class Bootstrap:
         return max(self._not_before, self._proposal_time())
 
     def take(self) -> BootstrapEffects:
-        """Return and clear the output of this turn."""
+        """Return and clear the effects of this turn."""
         effects, self._out = self._out, BootstrapEffects()
         return effects
 
@@ -373,7 +373,7 @@ class Bootstrap:
         if ballot < self._state.promised:
             self._send(sender, BootstrapReject(ballot, self._digest, self._state.promised))
             return
-        # Do not compete with the round of another proposer.
+        # Back off to avoid dueling with the other proposer.
         self._not_before = max(self._not_before, now + self._round_timeout())
         if self._round is not None and self._round.ballot < ballot:
             self._end_round()
@@ -382,8 +382,8 @@ class Bootstrap:
             state = self._state
             self._send(sender, BootstrapPromise(ballot, self._digest, state.accepted, state.value))
         elif ballot == self._state.accepted and message.value != self._state.value:
-            # A proposer that lost its disk reuses ballots. With a higher one it will learn of
-            # the accepted value.
+            # A proposer that lost its disk may reuse a ballot. Forcing it to a higher one makes it
+            # learn the accepted value.
             self._send(sender, BootstrapReject(ballot, self._digest, ballot))
         elif _is_valid(message.value):
             self._accept(ballot, message.value)
@@ -407,7 +407,7 @@ class Bootstrap:
     # Proposer.
 
     def _proposal_time(self) -> float:
-        """Return when this acceptor may propose without competing with the ones before it [s]."""
+        """Return when this acceptor may propose without dueling with those ranked before it."""
         assert self._acceptor is not None
         rank = sum(acceptor < self._acceptor for acceptor in self._seen)
         return self._majority_since + self._settings.quiet + RANK_DELAY * rank
@@ -435,9 +435,10 @@ class Bootstrap:
         self._ask_acceptance()
 
     def _ask_acceptance(self) -> None:
-        """With the promises of a majority, propose a value that may be chosen already.
+        """Start phase 2 once a majority has promised.
 
-        If there is none, propose a new cluster.
+        The proposal is the accepted value with the highest ballot, which may already have been
+        chosen, or a new cluster if there is none.
         """
         round = self._round
         assert round is not None
@@ -475,9 +476,9 @@ class Bootstrap:
         )
 
     def _new_cluster(self, round: _PaxosRound) -> InitialCluster:
-        """Return a new cluster of live nodes, preferring those that have just answered.
+        """Return a new cluster of live nodes, preferring those that have just responded.
 
-        Its id is unique to this ballot, so one id never stands for two sets of voters.
+        The cluster ID is derived from the ballot, so one ID never refers to two sets of voters.
         """
         answered = [self._seen[acceptor] for acceptor in round.promises if acceptor in self._seen]
         reachable = [self._seen[acceptor] for acceptor in self._acceptors if acceptor in self._seen]
@@ -541,7 +542,7 @@ class Bootstrap:
 
 
 def single_node_cluster(me: NodeId, cluster_id: bytes) -> InitialCluster:
-    """Return the cluster of a node that bootstraps alone."""
+    """Return the cluster for a node that bootstraps on its own."""
     return InitialCluster(cluster_id, 1, (me,))
 
 
@@ -549,14 +550,14 @@ def voters_for(nodes: int, wanted: int = 0) -> int:
     """Return how many of `nodes` should vote: 1, 3 or 5.
 
     Args:
-        nodes: Number of live nodes that may vote, at least 1.
-        wanted: 1, 3 or 5; 0 to derive the number from `nodes`.
+        nodes: The number of live nodes that may vote, at least 1.
+        desired: 1, 3 or 5, or 0 to derive the number from `nodes`.
     """
     size = min(wanted or 5, nodes, 5)
     return size if size % 2 else max(1, size - 1)
 
 
 def _is_valid(cluster: InitialCluster) -> bool:
-    """Return whether a bootstrap can have chosen this cluster."""
+    """Return whether a bootstrap could have chosen this cluster."""
     voters = cluster.voters
     return len(voters) in (1, 3, 5) and list(voters) == sorted(set(voters)) and all(voters)

@@ -1,16 +1,15 @@
-"""The replicated state of a node: its named state machines and the client sessions.
+"""A node's replicated state: its named state machines and the client sessions.
 
-    entry ─▶ exactly-once check (sessions.py) ─▶ the named machine ─▶ result, kept until answered
-          ─▶ sessions that ended ─▶ every machine, in order of number, at the same index
+    entry ─▶ deduplication (sessions.py) ─▶ target machine ─▶ result, cached until acknowledged
+          ─▶ sessions that ended ─▶ every machine, in numerical order, at the same index
 
-The state is a function of the log. The same entries produce the same state, results and
-events on every member, however they are batched. Therefore an invalid command returns
-`Refused` instead of raising, and results never contain error texts of a library.
+The state is a pure function of the log: the same entries produce the same state, results and
+events on every member, however they are batched. That is why an invalid command returns
+`CommandRejected` instead of raising, and why results never quote a library's error messages.
 
-A snapshot is a list of chunks. Each chunk is a MessagePack array (machine, version,
-payload) of at most `limits.SNAPSHOT_CHUNK` bytes. The joined payloads of a machine are
-its state. The chunks of machine 0 come first and contain the snapshot's position in the
-log.
+A snapshot is a list of chunks, each a MessagePack array (machine, version, payload) of at most
+`limits.SNAPSHOT_CHUNK` bytes. A machine's state is the concatenation of its payloads. The chunks
+of machine 0 come first and include the snapshot's log position.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -50,28 +49,28 @@ from microos.raft.sessions import (
 )
 
 SYSTEM = 0
-"""Number of the built-in machine: sessions, applied index and configuration."""
+"""Number of the system machine, which holds the sessions, applied index and configuration."""
 
 SYSTEM_VERSION = 1
 
 _PAYLOAD_MAX = limits.SNAPSHOT_CHUNK - 32
-"""Bytes per chunk that remain after the machine's number, its version and the lengths."""
+"""Payload bytes per chunk, leaving room for the machine number, version and length prefixes."""
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """The outcome of one entry on this member."""
+    """The result of applying one entry on this member."""
 
     index: Index
     session: int = 0
     sequence: int = 0
     result: bytes | None = None
-    """MessagePack of the machine's result or of `Refused`; None if the entry is not a command."""
+    """The encoded result or `CommandRejected`, or None if the entry isn't a command."""
     events: tuple[tuple[int, object], ...] = ()
-    """(machine, event), in the order in which they happened."""
+    """(machine number, event) pairs, in the order they occurred."""
 
 
 class MachineRestored(msgspec.Struct, frozen=True):
-    """The state of a machine was replaced by a snapshot. Listeners must read it again."""
+    """A machine was restored from a snapshot, so its listeners must reread its state."""
 
     index: Index
 
@@ -97,14 +96,15 @@ _decode_system: Decoder[_SystemState] = Decoder(_SystemState)
 
 
 class CompositeMachine:
-    """All state machines of one member, applied in log order."""
+    """Applies log entries to all of a member's state machines."""
 
     def __init__(self, epoch: int, machines: Sequence[StateMachine]) -> None:
         """Start with the state of an empty log.
 
         Args:
-            epoch: Epoch of the cluster, from 1. It is part of every number derived from the log.
-            machines: The same on all members, with distinct numbers above 0.
+            epoch: The cluster epoch, starting at 1. It is part of every ID derived from the log.
+            machines: The state machines, which must be the same on all members and have distinct
+                positive numbers.
         """
         ordered = sorted(machines, key=lambda machine: machine.number)
         self._machines: dict[int, StateMachine] = {machine.number: machine for machine in ordered}
@@ -115,37 +115,37 @@ class CompositeMachine:
         self.applied = Index(0)
         """Index of the last applied entry."""
         self.time = 0
-        """Log time of the last applied entry [µs]."""
+        """Log time of the last applied entry, in microseconds."""
         self.configuration = Configuration()
         """The last applied configuration."""
         self.cluster_version = 1
-        """The feature level of the cluster (`sessions.CLUSTER_VERSION`)."""
+        """The current cluster version; see `sessions.CLUSTER_VERSION`."""
 
     def begin(self, mark: SnapshotMark) -> None:
-        """Move the empty state to the position of `mark`, the first snapshot of a new cluster."""
+        """Advance the empty state to `mark`, the initial snapshot of a new cluster."""
         assert self.applied == 0
         self.applied = mark.index
         self.time = mark.time
         self.configuration = mark.configuration
 
     def check_next(self, entry: RaftEntry) -> None:
-        """Refuse an entry of another node that cannot be the next one.
+        """Check that an entry received from another node is the next one to apply.
 
         Raises:
-            RemoteProtocolError: Its position is wrong.
+            RemoteProtocolError: If the entry has the wrong index.
         """
         if entry.index != self.applied + 1:
             raise RemoteProtocolError(f"expected entry {self.applied + 1}, found {entry.index}")
 
     def apply(self, entry: RaftEntry) -> ApplyResult:
-        """Apply the next entry of the log.
+        """Apply the next log entry.
 
         Raises:
-            RemoteProtocolError: The entry contains an invalid configuration.
+            RemoteProtocolError: If the entry contains an invalid configuration.
         """
         assert entry.index == self.applied + 1
-        # Machines rely on time that never goes backwards. A faulty leader can replicate an
-        # earlier one, and then every member has to apply it.
+        # State machines rely on monotonic time, but a faulty leader can commit an entry with an
+        # earlier timestamp, which every member then has to apply.
         self.time = max(self.time, entry.time)
         stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
         self.applied = entry.index
@@ -165,7 +165,7 @@ class CompositeMachine:
     def _apply_once(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
-        """Apply a command unless it was applied before; return its result (dissertation §6.3)."""
+        """Apply a command unless it is a duplicate, and return its result (dissertation §6.3)."""
         if command.session == 0:
             return self._without_session(command, stamp, events)
         answer = self._sessions.admit(command)
@@ -176,7 +176,7 @@ class CompositeMachine:
     def _without_session(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
-        """Apply `OpenSession` or a command of the leader itself. They need no session."""
+        """Apply `OpenSession` or one of the leader's own commands, which need no session."""
         body = _system_command(command.body) if command.machine == SYSTEM else None
         if not isinstance(
             body, OpenSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
@@ -236,24 +236,25 @@ class CompositeMachine:
     # Reads.
 
     def sessions(self) -> Mapping[SessionId, SessionInfo]:
-        """Return all sessions by id, oldest first, as a read-only live view."""
+        """Return a live, read-only view of all sessions by ID, oldest first."""
         return self._sessions.infos
 
     def answer(self, session: SessionId, sequence: int) -> bytes | None:
-        """Return the result of a command whose entry was replaced by a snapshot.
+        """Look up the result of a command whose entry was superseded by a snapshot.
 
         Returns:
-            The kept result, `Refused` if its session has ended, or None if it is not applied yet.
+            The cached result, an encoded `CommandRejected` if the session has ended, or None if the
+            command hasn't been applied yet.
         """
         return self._sessions.answer(session, sequence)
 
     # Snapshots, digest, invariants.
 
     def snapshot(self, without: Collection[int] = ()) -> list[bytes]:
-        """Return a copy of the current state, in chunks. Cost: O(state).
+        """Serialize the current state into chunks. Cost: O(state).
 
         Args:
-            without: Numbers of machines to leave out.
+            without: Numbers of the machines to omit.
         """
         system = encode(
             _SystemState(
@@ -270,7 +271,7 @@ class CompositeMachine:
         return chunks
 
     def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
-        """Return a copy of the state of these machines, in chunks."""
+        """Serialize only the given machines into chunks."""
         machines = [(number, self._machines[number]) for number in numbers]
         return [
             chunk
@@ -279,10 +280,10 @@ class CompositeMachine:
         ]
 
     def replace(self, chunks: Sequence[bytes]) -> None:
-        """Replace the state of the machines in these chunks, and keep that of the others.
+        """Restore the machines contained in `chunks`, leaving the others untouched.
 
         Raises:
-            RemoteProtocolError: The chunks are invalid; nothing was changed.
+            RemoteProtocolError: If the chunks are invalid, in which case nothing is changed.
         """
         numbers = {_decode_chunk(chunk).machine for chunk in chunks}
         if SYSTEM in numbers:
@@ -295,11 +296,11 @@ class CompositeMachine:
             raise
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by a snapshot. A machine that it does not contain becomes empty.
+        """Restore all state from a snapshot, resetting any machine that it doesn't contain.
 
         Raises:
-            RemoteProtocolError: The chunks are invalid, or belong to a machine that this node
-                lacks. The state is unusable afterwards.
+            RemoteProtocolError: If the chunks are invalid or belong to an unknown machine. The
+                state is unusable afterward.
         """
         joined = self._joined(chunks)
         system = _decode_system(joined.get(SYSTEM, b""))
@@ -312,10 +313,11 @@ class CompositeMachine:
         self.cluster_version = system.cluster_version
 
     def check_snapshot(self, mark: SnapshotMark, chunks: Iterable[bytes]) -> None:
-        """Refuse a snapshot of another node that this one cannot restore. Cost: O(state).
+        """Check that a snapshot from another node can be restored here. Cost: O(state).
 
         Raises:
-            RemoteProtocolError: It belongs to other machines or another position, or is invalid.
+            RemoteProtocolError: If the snapshot is invalid, contains unknown machines, or doesn't
+                match `mark`.
         """
         joined = self._joined(chunks)
         system = _decode_system(joined.get(SYSTEM, b""))
@@ -323,13 +325,13 @@ class CompositeMachine:
             raise RemoteProtocolError(
                 f"expected the state at entry {mark.index}, found {system.index}"
             )
-        # A failed `restore` leaves no usable state, so new machines try it first.
+        # A failed `restore` corrupts the state, so do a trial run on fresh instances.
         SessionTable().restore(system.sessions)
         for number, machine in self._machines.items():
             type(machine)().restore(joined.get(number, b""))
 
     def _joined(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
-        """Return the state of each machine by its number; errors as `restore`."""
+        """Reassemble each machine's state, keyed by number. Raises the same errors as `restore`."""
         parts: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
@@ -350,13 +352,13 @@ class CompositeMachine:
         return {n: b"".join(chunk.payload for chunk in found) for n, found in parts.items()}
 
     def restored(self) -> tuple[tuple[int, object], ...]:
-        """Return the events for the listeners of each machine after `restore`."""
+        """Return the events to deliver to each machine's listeners after `restore`."""
         return tuple(
             (number, MachineRestored(self.applied)) for number in (SYSTEM, *self._machines)
         )
 
     def digest(self) -> int:
-        """Return a number that is equal exactly if the states are equal. Cost: O(state)."""
+        """Return a hash of the state, for comparing replicas. Cost: O(state)."""
         return xxh3(b"".join(self.snapshot()))
 
     def check(self) -> None:

@@ -1,15 +1,13 @@
-"""Changes of the voters and learners, as pure functions on frozen configurations.
+"""Raft membership changes, as pure functions on immutable configurations.
 
-A change of one node is a simple change. It alters at most one voter, so every old
-majority overlaps every new one. A change of several nodes uses joint consensus: both
-the old and the new voters must agree. The leader ends the joint configuration once it
-is applied.
+A single-node change alters at most one voter, so every old majority overlaps every new one. A
+change to several nodes uses joint consensus, in which both the old and the new voters must agree.
+The leader leaves the joint configuration as soon as it has been applied.
 
     voters a b c ──{add d, remove a}──▶ voters b c d + outgoing a b c ──leave──▶ voters b c d
 
-A voter that becomes a learner still votes in the old set during the joint change. Until
-that ends, it is listed in `learners_next`, so no node is a voter and a learner at the
-same time.
+A voter that is being demoted still votes in the outgoing set. It is staged in `learners_next`
+until the joint configuration ends, so that no node is ever both a voter and a learner.
 
 Source: Ongaro, dissertation, §4.1-4.3; etcd-io/raft, confchange/confchange.go.
 """
@@ -21,7 +19,7 @@ from microos.raft.entry import Configuration, ConfigurationChange
 
 
 def is_voter(configuration: Configuration, node_id: NodeId) -> bool:
-    """Return whether `node` votes, in the new or in the outgoing set."""
+    """Return whether the node is a voter in either the incoming or the outgoing set."""
     return node_id in configuration.voters or node_id in configuration.outgoing
 
 
@@ -31,11 +29,13 @@ def voters(configuration: Configuration) -> tuple[NodeId, ...]:
 
 
 def rejection_reason(configuration: Configuration, change: ConfigurationChange) -> str:
-    """Return the reason why `change` is impossible, or an empty string if it is possible.
+    """Return why `change` can't be applied, or an empty string if it can.
 
-    `joint`: a joint change is in progress. `not_joint`: there is no joint change to end. `overlap`:
-    the change names a node twice. `voters`: no voter would remain. `unchanged`: the change has no
-    effect.
+    - `joint`: a joint change is already in progress.
+    - `not_joint`: there is no joint configuration to leave.
+    - `overlap`: the change lists a node twice.
+    - `voters`: no voter would remain.
+    - `unchanged`: the change has no effect.
     """
     named = (*change.add_voters, *change.add_learners, *change.remove)
     if configuration.outgoing:
@@ -51,12 +51,12 @@ def rejection_reason(configuration: Configuration, change: ConfigurationChange) 
 
 
 def apply_change(configuration: Configuration, change: ConfigurationChange) -> Configuration:
-    """Return the first configuration on the way to `change`.
+    """Return the next configuration, which is joint if `change` affects several nodes.
 
     Args:
-        configuration: The newest configuration in the log.
-        change: One node: simple change. Several: joint change. Empty: end of the joint change.
-            `rejection_reason` must have returned an empty string for it.
+        configuration: The latest configuration in the log.
+        change: A change that `rejection_reason` has accepted. An empty change leaves the joint
+            configuration.
     """
     assert not rejection_reason(configuration, change)
     items = len(change.add_voters) + len(change.add_learners) + len(change.remove)
@@ -66,7 +66,7 @@ def apply_change(configuration: Configuration, change: ConfigurationChange) -> C
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """Return the configuration after its joint change, or an equal one if it is not joint."""
+    """Return the configuration that follows a joint one. Any other is returned unchanged."""
     return Configuration(
         voters=configuration.voters,
         learners=tuple(sorted({*configuration.learners, *configuration.learners_next})),

@@ -1,42 +1,39 @@
-"""One member of a Raft group as a pure state machine: messages and time in, effects out.
+"""A Raft member as a sans-I/O state machine: messages and time go in, effects come out.
 
-    receive ─┐                        ┌▶ persist ──▶ storage ──Persisted──┐
-    wake ────┼─▶ Raft ─▶ take() ─▶ Effects ─▶ messages ─▶ others          ├─▶ receive
-    propose ─┘                        └▶ committed ─▶ machines ─Applied───┘
+    receive ─┐                   ┌▶ persist ───▶ storage ───BatchPersisted─┐
+    wake ────┼─▶ Raft ─▶ take() ─┼▶ messages ──▶ peers                     ├─▶ receive
+    propose ─┘                   └▶ committed ─▶ machines ──EntriesApplied─┘
 
-The core never waits. It hands out each write at once, so several batches can be in
-progress. A message that makes a *promise* (a vote, an acknowledgement, a candidacy) is
-held until the state it depends on is durable. All other messages leave at once, so the
-leader's entries travel while its own disk still writes them.
+The core never blocks. It emits each write immediately, so several batches can be in flight. A
+message that makes a *promise* (a vote, an acknowledgement or a candidacy) is held back until the
+state it depends on is durable. All other messages are sent right away, which lets the leader
+replicate entries in parallel with writing them to its own disk.
 
-`take()` builds the appends of a turn. A turn thus causes one batch for storage, one
-append per follower and one heartbeat round for all its reads.
+Appends are built in `take()`, so each turn produces one storage batch, one append per follower and
+one heartbeat round for all of its reads.
 
-This module keeps the term, the role and the commit index, and handles each message. The
-other parts do not depend on it:
+This module owns the term, role and commit index, and dispatches messages. Its helpers don't depend
+on it:
 
-    election.py        Timer, Ballot     timeouts, rules for votes, the running election
-    leadership.py      Leadership        state of a leader; its followers: replication.py
-    reads.py           Reads             reads that wait for a heartbeat round or for the leader
-    apply_queue.py     ApplyQueue        entries in progress at the state machines
-    pending_writes.py  PendingWrites     batches in progress at storage, and the held promises
-    effects.py         Effects           the output of a turn
+    election.py        timeouts, the rules for granting votes, and vote counting
+    leadership.py      the leader's state; replication.py tracks its followers
+    reads.py           reads that are waiting for a heartbeat round or for the leader
+    apply_queue.py     entries in flight to the state machines
+    pending_writes.py  batches in flight to storage, and the promises that wait for them
+    effects.py         the output of a turn
 
-Time is passed in as readings of a clock that never goes back, and passed out as
-deadlines. Random numbers are used for the timeouts, and once at the start for the
-numbers of read requests.
+Time comes in as monotonic clock readings and goes out as deadlines, both in seconds. Randomness is
+used only for timeouts and for the initial read request number.
 
-Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014). The rules and their
-order are those of etcd-io/raft (raft.go, log.go), which are proven in production. There
-are three exceptions:
+Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014). The rules and their order follow
+the production-proven etcd-io/raft (raft.go, log.go), with three exceptions:
 
-- A candidate requests votes only once its own vote is durable. Otherwise an answer to a
-  request from before a restart could elect a member that has lost entries since.
-- A member accepts a snapshot even if its configuration does not name that member. A new
-  member may have been added after the leader's last snapshot.
-- A configuration is used from the moment it is in the log (dissertation §4.1). etcd
-  waits until it is applied. There, a voter that missed the commit of a removal needs
-  the removed member's vote.
+- A candidate requests votes only once its own vote is durable. Otherwise, a response to a request
+  from before a restart could elect a member that has since lost entries.
+- A member accepts a snapshot even if it isn't in the snapshot's configuration, because it may have
+  been added after the leader took that snapshot.
+- A configuration takes effect as soon as it is in the log (dissertation §4.1). etcd waits until it
+  is applied, so a voter that missed the commit of a removal still needs the removed member's vote.
 """
 
 import math
@@ -104,24 +101,25 @@ from microos.settings import RaftSettings
 
 NO_VOTE = NodeId("")
 TERM_MAX = 1 << 32
-"""Without faulty members, a cluster does not reach this term in a hundred years."""
+"""A term that a cluster without faulty members won't reach in a hundred years."""
 
 TERM_LEAP = 1 << 10
-"""Above `TERM_MAX`, no correct member is ahead by more, unless this one was away."""
+"""Above `TERM_MAX`, the most that a correct peer's term can exceed ours unless we were offline."""
 
 LOG_TIME_LEAP = 1 << 52
-"""Longest time between two entries that a follower accepts, about 140 years [µs]."""
+"""The largest gap between entries that a follower accepts, in microseconds (about 140 years)."""
 
 LATE_WAKE_RATIO = 0.25
-"""A member that wakes up more than this × E late was stalled itself, so it starts no election."""
+"""A member that wakes later than this fraction of E was itself stalled, so it doesn't campaign."""
 
 DISK_STALL_RATIO = 0.5
-"""A disk write that takes longer than this × E counts as stalled. The member then doesn't become a
-candidate, and a leader transfers its leadership."""
+"""A write that takes longer than this fraction of E means that the disk is stalled. The member then
+doesn't campaign, and a leader transfers leadership.
+"""
 
 
 class Raft:
-    """One member of one Raft group."""
+    """A member of a Raft group."""
 
     def __init__(
         self,
@@ -135,20 +133,19 @@ class Raft:
         now: float,
         grant_after: float = -math.inf,
     ) -> None:
-        """Start as a follower with the recovered state.
+        """Start as a follower from the recovered state.
 
         Args:
-            id: Own id.
-            log: The recovered log, all of it durable.
-            hard_state: The recovered state. A commit index beyond the end of the log is reduced to
-                it.
+            id: This member's node ID.
+            log: The recovered log, all of which must be durable.
+            hard_state: The recovered hard state. Its commit index is clamped to the end of the log.
             applied: Index of the last entry that the state machines have applied.
-            settings: `heartbeat_interval` is at most an eighth of `election_timeout_max`.
-            random: For timeouts.
-            now: Own monotonic clock [s].
-            grant_after: Grant no votes before this time, unless the leader asks for the election.
-                After a restart it is now + E/2, because the member may have acknowledged a leader
-                just before.
+            settings: `heartbeat_interval` must be at most an eighth of `election_timeout_max`.
+            random: Source of the randomized timeouts.
+            now: This member's monotonic clock, in seconds.
+            grant_after: No votes are granted before this time, except in a leadership transfer.
+                After a restart, pass now + E/2, because the member may have just acknowledged a
+                leader.
         """
         assert settings.heartbeat_interval <= settings.election_timeout_max / 8
         snapshot = log.mark.index if log.mark is not None else 0
@@ -157,10 +154,10 @@ class Raft:
         self.id = id
         self.log = log
         self._settings = settings
-        """The configured settings, but with an election timeout that is extended for slow disks."""
+        """The configured settings, with the election timeout extended if the disks are slow."""
         self._configured_timeout = settings.election_timeout_max
         self._voters_sync_time = 0
-        """The longest sync time among the voters that last granted this member a vote [µs]."""
+        """The highest fsync latency among those who last voted for us, in microseconds."""
         self._now = now
         self._next_leap = now
 
@@ -169,19 +166,19 @@ class Raft:
         """The candidate voted for in `term`; empty if none."""
         self.commit = min(max(hard_state.commit, applied), log.last_index)
         self.configuration = log.configuration
-        """The newest one in the log, committed or not."""
+        """The latest configuration in the log, whether or not it is committed."""
         self._apply_queue = ApplyQueue(log, applied=applied, bytes_max=settings.apply_bytes_max)
 
         self.role = ElectionRole.FOLLOWER
         self.leader: NodeId | None = None
-        """The known leader of this term, which may be this member; None if unknown."""
+        """The leader of this term, which may be this member, or None if it is unknown."""
         self.leadership: Leadership | None = None
-        """Only while this member leads."""
+        """The leader's state, or None while this member isn't the leader."""
         self._ballot: VoteTally | None = None
         self._reads = ReadIndexQueue(random.randrange(1 << 62))
         self._timer = ElectionTimer(settings, random, now, grant_after=grant_after)
         if configurations.voters(self.configuration) == (id,):
-            self._timer.deadline = now  # No other member votes, so there is none to wait for.
+            self._timer.deadline = now  # The sole voter has no one to wait for.
 
         self._writes = PendingWrites(
             hard_state,
@@ -192,7 +189,7 @@ class Raft:
     # Input and output.
 
     def receive(self, message: Event, sender: NodeId, now: float) -> None:
-        """Process a message of another member, or a report of the driver (sender: own id)."""
+        """Process a peer's message, or a driver report with this member's ID as `sender`."""
         self._now = max(self._now, now)
         match message:
             case BatchPersisted():
@@ -210,9 +207,10 @@ class Raft:
                     self._step(message, sender)
 
     def wake(self, now: float) -> None:
-        """Process what is due.
+        """Handle expired timers.
 
-        Early calls are harmless. A late call starts no election and counts no member as silent.
+        Calling this early is harmless. A late call neither starts an election nor counts peers as
+        unresponsive.
         """
         late = now - self.deadline
         self._now = max(self._now, now)
@@ -226,7 +224,7 @@ class Raft:
             if was_late or not self._can_campaign():
                 self._timer.rearm(self._now)
                 if not was_late and not self._may_lead(self.id):
-                    self._set_leader(None)  # Nodes without a log must not follow this one.
+                    self._set_leader(None)  # Observers must not keep following this member.
             else:
                 self._start_election()
         self._check_stall()
@@ -234,7 +232,7 @@ class Raft:
 
     @property
     def deadline(self) -> float:
-        """When `wake` is to be called next [s]; inf if nothing is scheduled."""
+        """When to call `wake` next, or infinity if nothing is scheduled."""
         due = math.inf
         if self.leadership is not None:
             due = min(self.leadership.heartbeat_deadline, self.leadership.quorum_deadline)
@@ -245,7 +243,7 @@ class Raft:
         return min(due, self._stall_deadline()) if self._writes.batches else due
 
     def take(self) -> RaftEffects:
-        """Return and clear the output of this turn."""
+        """Return and clear the effects of this turn."""
         if self.leadership is not None:
             self._start_read_round()
             self._out.messages.extend(self.leadership.replication.appends(self.commit))
@@ -257,15 +255,15 @@ class Raft:
         effects.committed = self._apply_queue.hand_out(self.commit)
         return effects
 
-    # Requests. Results are returned as values, never raised.
+    # Requests. Failures are returned as values, never raised.
 
     def propose(self, data: Sequence[bytes], now: float, *, leader_only: bool = False) -> Proposal:
-        """Append encoded commands to the replicated log, or forward them to the leader.
+        """Append encoded commands to the log, or forward them to the leader.
 
         Args:
-            data: At least one command. Together they become one batch of entries.
-            now: Own clock [s].
-            leader_only: Do not forward the commands.
+            data: One or more commands, which are appended as a single batch.
+            now: This member's clock, in seconds.
+            leader_only: Drop the commands instead of forwarding them.
         """
         assert data
         self._now = max(self._now, now)
@@ -280,9 +278,10 @@ class Raft:
     def change(
         self, change: ConfigurationChange, now: float
     ) -> ProposalAppended | ProposalDropped | ProposalRejected:
-        """Change the configuration. Only the leader can do this, one change at a time.
+        """Propose a membership change. Only the leader can do so, one change at a time.
 
-        A change of several nodes uses a joint configuration, which the leader ends by itself.
+        A change to several nodes enters a joint configuration, which the leader leaves
+        automatically.
         """
         self._now = max(self._now, now)
         if self.leadership is None:
@@ -294,14 +293,14 @@ class Raft:
         return outcome
 
     def read(self, context: int, now: float) -> None:
-        """Request the index that must be applied before a linearizable read.
+        """Request the read index for a linearizable read.
 
-        The read then sees everything that was acknowledged before this call. The answer is in
-        `RaftEffects.reads` or `RaftEffects.dropped`, within the election timeout.
+        Once that index is applied, the read sees every write acknowledged before this call. The
+        result appears in `RaftEffects.reads` or `RaftEffects.dropped` within the election timeout.
 
         Args:
-            context: Any number that no other open read of this member uses.
-            now: Own clock [s].
+            context: A number that is unique among this member's outstanding reads.
+            now: This member's clock, in seconds.
         """
         self._now = max(self._now, now)
         if self.leadership is not None:
@@ -315,9 +314,9 @@ class Raft:
         self._out.send(self.leader, ReadIndexRequest(self.term, number))
 
     def transfer(self, to: NodeId, now: float) -> None:
-        """Transfer the leadership to voter `to`, within E/2 or not at all.
+        """Transfer leadership to the voter `to`, giving up after E/2.
 
-        Other members ask the leader.
+        A member that isn't the leader forwards the request.
         """
         self._now = max(self._now, now)
         if self.leadership is not None:
@@ -326,7 +325,7 @@ class Raft:
             self._out.send(self.leader, TransferLeader(self.term, to))
 
     def forget_leader(self, now: float) -> None:
-        """As a follower, forget the leader until its next message, so that pre-votes succeed."""
+        """Make a follower forget its leader until the next message, so that it grants pre-votes."""
         self._now = max(self._now, now)
         if self.role is ElectionRole.FOLLOWER:
             self._set_leader(None)
@@ -338,11 +337,12 @@ class Raft:
             self._start_election()
 
     def compact(self, mark: SnapshotMark, first: Index) -> None:
-        """Remove the entries before `first`, which the stored snapshot `mark` covers.
+        """Discard the entries before `first`, which are covered by a stored snapshot.
 
         Args:
-            mark: At most at the applied index.
-            first: At most `mark.index + 1`. Later entries are kept for slow followers.
+            mark: The snapshot's position, which must not be beyond the applied index.
+            first: The first index to retain, at most `mark.index + 1`. A lower value keeps entries
+                for slow followers.
         """
         assert mark.index <= self._apply_queue.applied
         if self.log.compact(mark, first):
@@ -355,18 +355,18 @@ class Raft:
 
     @property
     def election_timeout(self) -> float:
-        """The election timeout in effect [s]: as configured, or longer because disks are slow."""
+        """The effective election timeout in seconds, which slow disks may have extended."""
         return self._settings.election_timeout_max
 
     def hears_leader(self, now: float) -> bool:
-        """Return whether this member leads, or has heard its leader within E/2."""
+        """Return whether this member is the leader or has heard from it within the last E/2."""
         if self.role is ElectionRole.LEADER:
             return True
         return self.leader is not None and self._timer.hears_leader(now)
 
     @property
     def has_effects(self) -> bool:
-        """Whether `take` would return messages, reads, notes or committed entries."""
+        """Whether `take` would return messages, reads, diagnostic events or committed entries."""
         leadership, out = self.leadership, self._out
         return (
             bool(out.messages or out.reads or out.dropped or out.notes)
@@ -377,14 +377,14 @@ class Raft:
 
     @property
     def own_term_committed(self) -> bool:
-        """Whether an entry of the current term is committed.
+        """Whether an entry from the current term is committed.
 
-        Before that, a leader's commit index may lag.
+        Until then, a new leader's commit index may be stale.
         """
         return self.log.term(self.commit) == self.term
 
     def check(self) -> None:
-        """Assert all invariants that one member can check."""
+        """Assert all invariants that can be checked locally."""
         self.log.check()
         self._reads.check()
         self._writes.check()
@@ -410,7 +410,7 @@ class Raft:
     # Terms.
 
     def _step(self, message: Message, sender: NodeId) -> None:
-        # Requests to the leader are valid whatever the sender's term.
+        # Requests to the leader are valid regardless of the sender's term.
         match message:
             case ProposeRequest():
                 if self.leadership is not None and self._is_member(sender):
@@ -443,21 +443,23 @@ class Raft:
         self._dispatch(message, sender)
 
     def _is_member(self, node_id: NodeId) -> bool:
-        """Return whether `node` is in the newest configuration, or learns of its removal."""
+        """Return whether the node is in the latest configuration or is being told of its
+        removal.
+        """
         if self.leadership is not None:
             return node_id in self.leadership.replication.progress
         return node_id in self.configuration.members()
 
     def _is_voter(self, node_id: NodeId) -> bool:
-        """Return whether `node` votes, according to the newest configuration."""
+        """Return whether the node is a voter in the latest configuration."""
         return configurations.is_voter(self.configuration, node_id)
 
     def _may_lead(self, node_id: NodeId) -> bool:
-        """Return whether `node` votes, or may be needed to commit its own removal.
+        """Return whether the node is a voter or may be needed to commit its own removal.
 
-        If no other member has the entry that removes it, no other member can be elected (§4.2.2).
-        A commit index is accepted only from such a node. That includes new voters: the
-        configuration by which one was elected comes before all that it commits.
+        If it is the only member with the entry that removes it, no one else can be elected
+        (§4.2.2). Commit indexes are accepted only from such nodes. New voters qualify too, because
+        the configuration that elected them precedes everything they commit.
         """
         return self._is_voter(node_id) or any(
             configurations.is_voter(configuration, node_id)
@@ -465,11 +467,11 @@ class Raft:
         )
 
     def _refuses_term(self, message: Message, sender: NodeId) -> bool:
-        """Return whether the higher term of a message is ignored, because it may be invented.
+        """Return whether to ignore a message's higher term because it may be bogus.
 
-        A member that was away does not know newer voters yet. So it also follows and elects
-        unknown nodes, but only while it hears no leader. For all other messages the sender must be
-        a member.
+        A member that was offline may not know about newer voters, so it follows and votes for
+        unknown nodes, but only while it has no active leader. All other messages must come from a
+        member.
         """
         if isinstance(
             message,
@@ -479,11 +481,14 @@ class Raft:
         return not self._is_member(sender)
 
     def _handle_higher_term(self, message: Message, sender: NodeId) -> bool:
-        """Adopt a higher term, unless the message only asks about it.
+        """Adopt a higher term, unless the message belongs to a pre-vote.
 
-        Return False if the message cannot be processed yet. A leap is followed in steps, one a
-        second. So a flood cannot use up all terms, or bring one member so far ahead that the others
-        cannot follow, and a member that is far behind still catches up.
+        Large jumps are followed one step per second. That way, a flood can neither exhaust the
+        terms nor push one member out of the others' reach, while a member that is far behind still
+        catches up.
+
+        Returns:
+            False if the message can't be processed yet.
         """
         match message:
             case PreVoteRequest():
@@ -504,7 +509,7 @@ class Raft:
         return True
 
     def _answer_lower_term(self, message: Message, sender: NodeId) -> None:
-        """Answer a message of a lower term if its sender must learn the current term from it."""
+        """Respond to a stale message if its sender needs to learn the current term."""
         match message:
             case PreVoteRequest():
                 refused = PreVoteResponse(self.term, False, *commit_position(self.log, self.commit))
@@ -561,7 +566,7 @@ class Raft:
 
     def _start_election(self) -> None:
         self._set_role(ElectionRole.PRE_CANDIDATE)
-        # Other pre-candidates get a vote only if this member has no leader.
+        # Forget the leader, or we would reject other pre-candidates.
         self._set_leader(None)
         self._note(diagnostics.BecamePreCandidate(self.term))
         self._ballot = VoteTally(Term(self.term + 1), is_pre_vote=True)
@@ -577,8 +582,7 @@ class Raft:
         self._set_leader(None)
         self._note(diagnostics.BecameCandidate(self.term))
         self._ballot = VoteTally(self.term, is_pre_vote=False)
-        # The candidate's own vote counts once it is durable. No other vote is requested before
-        # that.
+        # Our own vote counts only once it is durable, and we request no others until then.
         self._writes.promise(self.id, VoteResponse(self.term, granted=True))
         request = self._ballot.request(self.log, self.commit, force=force)
         for voter in self._other_voters():
@@ -586,8 +590,8 @@ class Raft:
 
     def _become_leader(self) -> None:
         self._set_role(ElectionRole.LEADER)
-        # Start with the committed configuration, so that members removed by a later one learn
-        # of it.
+        # Start from the committed configuration, so that members removed by a later one are told of
+        # their removal.
         committed, *_ = self.log.configurations(self.commit)
         self.leadership = Leadership(
             self.id,
@@ -623,9 +627,10 @@ class Raft:
             self._note(diagnostics.LeaderChanged(leader, self.term))
 
     def _accept_leader(self, sender: NodeId) -> bool:
-        """Record a sign of life of this term's leader.
+        """Record contact with the leader of this term.
 
-        Return False if this member is the leader itself, or hears another one of this term.
+        Returns:
+            False if this member is the leader, or is in contact with a different one.
         """
         if self.role is ElectionRole.LEADER:
             return False
@@ -695,9 +700,9 @@ class Raft:
         ]
 
     def _commit_if_matching(self, commit: Index, term: Term, sender: NodeId) -> None:
-        """Adopt the commit index of another voter if the entry there is the same.
+        """Adopt another voter's commit index if our entry at that index matches.
 
-        A removed member thus learns that its removal is committed, and stops campaigning.
+        This is how a removed member learns that its removal is committed, and stops campaigning.
         """
         if self.role is ElectionRole.LEADER or not term or self.log.term(commit) != term:
             return
@@ -707,7 +712,7 @@ class Raft:
         if self._ballot is not None and not self._may_lead(self.id):
             self._become_follower(self.term, None, "")
 
-    # As follower.
+    # Follower.
 
     def _receive_append(self, message: AppendRequest, sender: NodeId) -> None:
         last_time = self.log.last_time
@@ -719,14 +724,14 @@ class Raft:
         self._adopt_configuration()
         commit = self.commit
         if not answer.reject and self._may_lead(sender):
-            # Later entries have not been compared with the leader's and may still be removed.
+            # Entries beyond this append haven't been matched and may still be truncated.
             self._commit_to(min(message.commit, answer.index))
-        # The leader needs no answer to an append that has only brought a commit index.
+        # An append that only advanced the commit index needs no response.
         if message.entries or answer.reject or self.commit == commit:
             self._writes.promise(sender, answer)
 
     def _commit_from_heartbeat(self, commit: Index, sender: NodeId) -> None:
-        """Adopt the commit index of a heartbeat. It never exceeds what this member acknowledged."""
+        """Adopt a heartbeat's commit index, which the leader caps at our match index."""
         if commit <= self.log.last_index and (commit <= self.commit or self._may_lead(sender)):
             self._commit_to(commit)
 
@@ -744,7 +749,7 @@ class Raft:
         self._commit_to(mark.index)
         self._adopt_configuration()
 
-    # As leader.
+    # Leader.
 
     def _receive_append_answer(self, answer: AppendResponse, sender: NodeId) -> None:
         leadership = self.leadership
@@ -791,22 +796,19 @@ class Raft:
     def _complete_transfer(self, leadership: Leadership, to: NodeId) -> None:
         self._out.send(to, TimeoutNow(self.term))
         if self._is_removed(leadership):
-            # The new leader does not know this member and would not send it any heartbeat.
+            # The new leader won't send heartbeats to a removed member, so step down now.
             self._become_follower(self.term, None, "removed")
 
     # Reads.
 
     def _start_read_round(self) -> None:
-        """Start a heartbeat round for the reads of this turn.
-
-        They wait until an entry of this term is committed.
-        """
+        """Start a heartbeat round for this turn's reads, once our term has a committed entry."""
         leadership = self.leadership
         assert leadership is not None
         if not self._reads.waiting or self.log.term(self.commit) != self.term:
             return
         self._reads.echo(self.id, self._reads.open_round(self.commit))
-        # To all members, so that the next regular heartbeats are not due for a whole interval.
+        # Include the learners, so that this round replaces the next regular heartbeat.
         self._send_heartbeats(leadership)
         self._confirm_reads()
 
@@ -851,7 +853,7 @@ class Raft:
         )
 
     def _adopt_configuration(self) -> None:
-        """Use the newest configuration in the log, whether or not it is committed (§4.1)."""
+        """Switch to the latest configuration in the log, even if it is uncommitted (§4.1)."""
         configuration = self.log.configuration
         if configuration is self.configuration:
             return
@@ -871,13 +873,12 @@ class Raft:
         for batch in self._writes.persisted(token, self._now):
             if batch.snapshot:
                 self._restored(batch.snapshot)
-            # In a later term the log may have been truncated and grown to the same length
-            # again.
+            # In a later term, the log may have been truncated and regrown to the same length.
             if batch.term == self.term:
                 self.log.persisted(batch.last, batch.last_term)
         for node_id, message in self._writes.released(token):
             if message.term < self.term:
-                pass  # Its vote or acknowledgement may be outdated.
+                pass  # The vote or acknowledgement may be stale.
             elif node_id != self.id:
                 self._out.send(node_id, message)
             else:
@@ -888,7 +889,7 @@ class Raft:
         self._adapt_timeout()
 
     def _adapt_timeout(self) -> None:
-        """Adapt the election timeout, and the limit for stalled writes, to the sync times."""
+        """Adapt the election timeout and the stall threshold to the measured fsync latency."""
         sync_time = max(self._writes.sync_time, self._voters_sync_time)
         timeout = timeout_for(self._configured_timeout, sync_time)
         if timeout != self._settings.election_timeout_max:
@@ -912,11 +913,11 @@ class Raft:
         return math.inf
 
     def _check_stall(self) -> None:
-        """Report a stalled disk. A leader also transfers its leadership, and later steps down.
+        """Report a stalled disk, and give up leadership if we have it.
 
-        Heartbeats do not need the disk. Without this check a leader that can no longer commit would
-        stay leader (hashicorp/raft#503). It steps down once the stall has lasted twice the limit. A
-        single voter stays leader, because no other member could replace it.
+        Heartbeats don't touch the disk, so a leader that can no longer commit would otherwise stay
+        in office (hashicorp/raft#503). It first attempts a transfer, and steps down once the stall
+        has lasted twice the threshold. A sole voter remains leader because no one could replace it.
         """
         if not self._writes.is_stalled(self._now):
             return

@@ -1,7 +1,7 @@
-"""Events that a member of a Raft group reports, as small frozen values.
+"""Diagnostic events emitted by the Raft core.
 
-They feed the log, the metrics, the simulator's trace and the tests. Notes are part of
-the effects of a turn. No decision depends on them.
+They are part of a turn's effects and feed the log, the metrics, the simulator's trace and the
+tests. No decision ever depends on them.
 """
 
 from typing import TypeAlias
@@ -19,7 +19,7 @@ class BecameFollower(msgspec.Struct, frozen=True):
 
 class BecamePreCandidate(msgspec.Struct, frozen=True):
     term: Term
-    """The member's current term, not the one it asks for."""
+    """The member's current term, not the one it is campaigning for."""
 
 
 class BecameCandidate(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class BecameLeader(msgspec.Struct, frozen=True):
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
-    """The member is no longer leader. Reasons: `higher_term`, `quorum`, `removed`, `stalled`."""
+    """The leader stepped down. `reason` is `higher_term`, `quorum`, `removed` or `stalled`."""
 
     _logged_as = ("info", "stepped_down")
 
@@ -60,17 +60,17 @@ class VoteGranted(msgspec.Struct, frozen=True):
 class CommitAdvanced(msgspec.Struct, frozen=True):
     index: Index
     term: Term
-    """Term of the member, not of the entry."""
+    """The member's term, not the entry's."""
 
 
 class LogTruncated(msgspec.Struct, frozen=True):
-    """The log was truncated from `index` on. The removed entries were never committed."""
+    """Conflicting entries from `index` onward were removed. They had never been committed."""
 
     index: Index
 
 
 class FollowerProbeStarted(msgspec.Struct, frozen=True):
-    """The leader must find out where a follower's log matches its own."""
+    """The leader is probing for the point where a follower's log matches its own."""
 
     node_id: NodeId
     next: Index
@@ -90,13 +90,13 @@ class SnapshotRestored(msgspec.Struct, frozen=True):
 
 
 class LogCompacted(msgspec.Struct, frozen=True):
-    """The log now begins at `first`."""
+    """The log now starts at `first`."""
 
     first: Index
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True):
-    """The log has a new newest configuration. It can be replaced until it is committed."""
+    """The latest configuration in the log changed. It can be overwritten until it is committed."""
 
     _logged_as = ("info", "configuration_changed")
 
@@ -104,14 +104,14 @@ class ConfigurationChanged(msgspec.Struct, frozen=True):
 
 
 class ReadConfirmed(msgspec.Struct, frozen=True):
-    """A majority has answered heartbeat round `round`, which confirms `count` reads."""
+    """A quorum acknowledged heartbeat round `round`, confirming `count` reads."""
 
     round: int
     count: int
 
 
 class DiskStalled(msgspec.Struct, frozen=True):
-    """A write is not durable `age` seconds after it was handed to storage."""
+    """A write still isn't durable `age` seconds after it was submitted to storage."""
 
     _logged_as = ("warning", "stalled")
 

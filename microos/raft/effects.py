@@ -1,4 +1,4 @@
-"""The inputs and outputs of one member's core: events, effects, and the results of requests."""
+"""Inputs and outputs of the Raft core: events, effects and proposal results."""
 
 from typing import TypeAlias
 
@@ -17,28 +17,28 @@ from microos.raft.entry import (
 from microos.raft.messages import Message
 
 Event: TypeAlias = Message | BatchPersisted | EntriesApplied | PeerUnreachable | SnapshotSent
-"""Input of `Raft.receive`: a message of another member, or a report of the driver."""
+"""An input to `Raft.receive`: a message from another member or a report from the driver."""
 
 
 class ReadReady(msgspec.Struct, frozen=True, gc=False):
-    """The read of `context` can be answered once the entries up to `index` are applied."""
+    """The read identified by `context` can be served once `index` has been applied."""
 
     context: int
     index: Index
 
 
 class RaftEffects(msgspec.Struct):
-    """The output of one turn. No message here depends on the `persist` of the same turn."""
+    """The effects of one turn. None of the messages depends on this turn's `persist`."""
 
     persist: PersistBatch | None = None
-    """Write this to storage, in the order of the turns. Report `BatchPersisted` when it is durable."""
+    """A batch to write, in turn order. The driver reports `BatchPersisted` once it is durable."""
     messages: list[tuple[NodeId, Message]] = []
-    """Send these at once."""
+    """Messages to send immediately."""
     committed: tuple[RaftEntry, ...] = ()
-    """Apply these in order, then report `EntriesApplied`. All of them are durable on this member."""
+    """Locally durable entries to apply in order. The driver then reports `EntriesApplied`."""
     reads: list[ReadReady] = []
     dropped: list[int] = []
-    """Contexts of reads that will get no answer. Repeat the read under a new context."""
+    """Contexts of reads that were dropped and must be retried with a new context."""
     notes: list[Note] = []
 
     def send(self, node_id: NodeId, message: Message) -> None:
@@ -47,15 +47,15 @@ class RaftEffects(msgspec.Struct):
 
 # Results of `Raft.propose` and `Raft.change`:
 #
-#     propose ─┬─ on the leader ──▶ Proposed │ Dropped
-#              └─ elsewhere ──────▶ Forwarded │ Dropped
-#     change ─── on the leader ───▶ Proposed │ Dropped │ Refused
+#     propose ─┬─ on the leader ──▶ ProposalAppended  │ ProposalDropped
+#              └─ elsewhere ──────▶ ProposalForwarded │ ProposalDropped
+#     change ─── on the leader ───▶ ProposalAppended  │ ProposalDropped │ ProposalRejected
 
 
 class ProposalAppended(msgspec.Struct, frozen=True, gc=False):
-    """The leader's log has the entries at `first..last`.
+    """The entries were appended to the leader's log at indexes `first` through `last`.
 
-    They are committed if the entries applied at these indexes are of `term`.
+    They have been committed if the entries eventually applied at those indexes belong to `term`.
     """
 
     term: Term
@@ -64,24 +64,24 @@ class ProposalAppended(msgspec.Struct, frozen=True, gc=False):
 
 
 class ProposalForwarded(msgspec.Struct, frozen=True, gc=False):
-    """The commands were sent to the leader. Their arrival is not confirmed."""
+    """The commands were forwarded to the leader, with no guarantee that they arrive."""
 
     leader: NodeId
 
 
 class ProposalDropped(msgspec.Struct, frozen=True, gc=False):
-    """The request had no effect. Retry it, at `leader` if one is known."""
+    """The proposal had no effect and can be retried, at `leader` if one is known."""
 
     reason: str
-    """`no_leader`, `not_leader`, `transfer` (`leader` is its target), `uncommitted` (bytes)."""
+    """`no_leader`, `not_leader`, `transfer` (to `leader`) or `uncommitted` (too many bytes)."""
     leader: NodeId | None
 
 
 class ProposalRejected(msgspec.Struct, frozen=True, gc=False):
-    """The configuration cannot be changed in this way now."""
+    """The configuration change isn't possible at the moment."""
 
     reason: str
-    """`pending` (an earlier change is not applied yet), or a result of `configuration.refusal`."""
+    """`pending` if an earlier change is unapplied, or else a `configuration.rejection_reason`."""
 
 
 Proposal: TypeAlias = ProposalAppended | ProposalForwarded | ProposalDropped

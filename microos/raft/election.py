@@ -1,18 +1,17 @@
-"""Election timeouts, the rules for granting votes, and the count of a running election.
+"""Election timeouts, the rules for granting votes, and vote counting.
 
-    follower ──timeout──▶ pre-candidate ──majority would──▶ candidate ──majority did──▶ leader
+    follower ──timeout──▶ pre-candidate ──wins pre-vote───▶ candidate ──wins election─▶ leader
         ▲                      │ lost                          │ lost
         └──────────────────────┴───────────────────────────────┘
 
-Timeouts are random, so two members seldom start an election at the same time. A
-pre-candidate asks for votes before it raises its term, so a member that returns from a
-partition does not disturb the group. A member that has recently heard from its leader
-ignores vote requests.
+Timeouts are randomized to make split votes rare. Pre-vote keeps a member that returns from a
+partition from disrupting the group, because a pre-candidate solicits votes before it increments
+its term. A member that has recently heard from its leader ignores vote requests.
 
-A vote counts once it is durable. An election therefore takes one sync of the candidate
-and one of each voter. With slow disks the configured election timeout E is too short
-for that. So each member measures its own syncs and sends the result with each vote that
-it grants. A candidate extends E to what a majority of the voters needs (`timeout_for`).
+A vote counts only once it is durable, so an election takes one fsync on the candidate and one on
+each voter. On slow disks, that can exceed the configured election timeout E. Each member
+therefore measures its fsync latency and reports it with every vote it grants, and a candidate
+extends E to what a majority of the voters needs (see `timeout_for`).
 
 Source: Ongaro, dissertation, §3.4, §3.6.1, §4.2.3, §9.6; etcd-io/raft, raft.go.
 """
@@ -31,10 +30,10 @@ from microos.raft.quorum import VoteResult, joint_vote_result
 from microos.settings import RaftSettings
 
 SYNCS_PER_TIMEOUT = 8
-"""The shortest timeout, E/2, then covers a write in progress and both syncs of an election."""
+"""Chosen so that the shortest timeout, E/2, covers an in-flight write and an election's fsyncs."""
 
 EXTENSION_MAX = 8
-"""Upper limit for the extension of E, so that a cluster elects soon after its disks recover."""
+"""The largest factor by which E is extended, so that elections resume soon after disks recover."""
 
 
 class ElectionRole(Enum):
@@ -47,19 +46,19 @@ class ElectionRole(Enum):
 
 
 def draw_timeout(timeout_max: float, random: RandomSource) -> float:
-    """Return a random timeout in [E/2, E) [s], where E is `timeout_max`."""
+    """Return a random timeout in [E/2, E), where E is `timeout_max`."""
     return jittered(timeout_max, (0.5, 1.0), random)
 
 
 def timeout_for(configured: float, sync_time: int) -> float:
-    """Return an election timeout in which votes become durable [s].
+    """Return an election timeout, in seconds, that is long enough to persist the votes.
 
-    It is the configured timeout, doubled until it is long enough. In steps of two it seldom
-    changes.
+    The configured timeout is doubled as often as necessary; such coarse steps keep the result
+    stable.
 
     Args:
-        configured: The configured election timeout [s].
-        sync_time: How long it takes to make a vote durable [µs].
+        configured: The configured election timeout, in seconds.
+        sync_time: The time it takes to persist a vote, in microseconds.
     """
     timeout = configured
     while timeout < min(SYNCS_PER_TIMEOUT * sync_time / 1e6, EXTENSION_MAX * configured):
@@ -68,7 +67,7 @@ def timeout_for(configured: float, sync_time: int) -> float:
 
 
 class ElectionTimer:
-    """The election timer of a member, and the leader lease that it respects."""
+    """A member's election timer, which also tracks the leader's lease."""
 
     def __init__(
         self, settings: RaftSettings, random: RandomSource, now: float, *, grant_after: float
@@ -76,17 +75,16 @@ class ElectionTimer:
         """Start the timer.
 
         Args:
-            settings: Provide the election timeout.
-            random: For timeouts.
-            now: Own clock [s].
-            grant_after: Grant no votes before this time, unless the leader asks for the election
-                [s].
+            settings: Supplies the election timeout.
+            random: Source of the randomized timeouts.
+            now: The member's clock, in seconds.
+            grant_after: No votes are granted before this time, except in a leadership transfer.
         """
         self._settings = settings
         self._random = random
         self._grant_after = grant_after
         self.contact = -math.inf
-        """When a leader was last heard [s]; -inf if never."""
+        """When a leader was last heard from, or -inf if never."""
         self.rearm(now)
 
     def rearm(self, now: float) -> None:
@@ -102,16 +100,16 @@ class ElectionTimer:
         self._settings = settings
 
     def vote_granted(self, now: float) -> None:
-        """Restart the timer with the same timeout, because another member received a vote."""
+        """Restart the timer with the same timeout after granting a vote."""
         self.deadline = now + self._timeout
 
     def leader_heard(self, now: float) -> None:
-        """Restart the timer with the same timeout, because the leader is alive."""
+        """Restart the timer with the same timeout after hearing from the leader."""
         self.contact = now
         self.deadline = now + self._timeout
 
     def hears_leader(self, now: float) -> bool:
-        """Return whether a leader was heard within E/2."""
+        """Return whether a leader has been heard from within the last E/2."""
         return now - self.contact < self._settings.election_timeout_max / 2
 
     def ignores_votes(
@@ -124,19 +122,19 @@ class ElectionTimer:
         stalled: bool,
         now: float,
     ) -> bool:
-        """Return whether a vote request gets no answer at all.
+        """Return whether to drop a vote request without responding.
 
-        While a member hears its leader, it ignores all candidates, whatever their term (§4.2.3).
-        Only an election that the leader itself requested is exempt. A member that cannot write to
-        disk does not grant votes either.
+        While the leader's lease holds, a member ignores all candidates regardless of their term
+        (§4.2.3), except in a leadership transfer. A member whose disk is stalled doesn't vote
+        either.
 
         Args:
-            request: The request of another member.
-            term: Own term.
-            role: Own role.
-            leader: Leader of this term, if known.
+            request: The candidate's request.
+            term: This member's term.
+            role: This member's role.
+            leader: The leader of this term, if known.
             stalled: Whether the disk is stalled.
-            now: Own clock [s].
+            now: This member's clock, in seconds.
         """
         if isinstance(request, VoteRequest) and request.force:
             return False
@@ -154,19 +152,20 @@ def vote_response(
     log: RaftLog,
     sync_time: int,
 ) -> PreVoteResponse | VoteResponse:
-    """Return the answer to a vote request.
+    """Return the response to a vote request.
 
-    The candidate's log must be at least as up-to-date as this one. Therefore every leader has all
-    committed entries (§3.6.1). A pre-vote for a later term is not binding, so a vote in the current
-    term does not prevent it. The caller must record a granted `VoteResponse` as its vote.
+    The candidate's log must be at least as up-to-date as ours, which guarantees that every leader
+    has all committed entries (§3.6.1). A pre-vote for a later term isn't binding, so it can be
+    granted even after voting in the current term. If the result is a granted `VoteResponse`, the
+    caller must record the vote.
 
     Args:
-        request: Its term is that of `state` or, in a `PreVoteRequest`, higher.
+        request: A request for the term in `state`, or a pre-vote for a higher one.
         sender: The candidate.
-        state: Own term, vote and commit index, durable or not.
-        leader: Leader of this term, if known.
-        log: Own log.
-        sync_time: How long it takes to make a vote durable on this member [µs].
+        state: This member's term, vote and commit index, whether or not they are durable yet.
+        leader: The leader of this term, if known.
+        log: This member's log.
+        sync_time: Microseconds that this member takes to persist a vote.
     """
     is_pre_vote = isinstance(request, PreVoteRequest)
     is_free = state.vote == sender or (not state.vote and leader is None)
@@ -178,12 +177,12 @@ def vote_response(
 
 
 def commit_position(log: RaftLog, commit: Index) -> tuple[Index, Term]:
-    """Return the commit index and its term, as sent with vote requests and refusals."""
+    """Return the commit index and its term, as sent with vote requests and rejections."""
     return commit, log.term(commit) or Term(0)
 
 
 class VoteTally:
-    """The votes in one running election or pre-vote."""
+    """The votes cast in an ongoing election or pre-vote."""
 
     def __init__(self, term: Term, *, is_pre_vote: bool) -> None:
         self.term = term
@@ -191,17 +190,17 @@ class VoteTally:
         self.is_pre_vote = is_pre_vote
         self.votes: dict[NodeId, bool] = {}
         self.sync_time = 0
-        """The longest sync time among the voters that granted their vote [µs]."""
+        """The highest fsync latency among the voters that granted their vote, in microseconds."""
 
     def request(
         self, log: RaftLog, commit: Index, *, force: bool = False
     ) -> PreVoteRequest | VoteRequest:
-        """Return the vote request for the other voters.
+        """Return the vote request to send to the other voters.
 
         Args:
-            log: Own log.
-            commit: Own commit index.
-            force: The leader requested this election. Not for a pre-vote.
+            log: This member's log.
+            commit: This member's commit index.
+            force: Whether this election is part of a leadership transfer. Ignored for a pre-vote.
         """
         if self.is_pre_vote:
             return PreVoteRequest(
@@ -212,15 +211,14 @@ class VoteTally:
         )
 
     def matches(self, answer: PreVoteResponse | VoteResponse) -> bool:
-        """Return whether `answer` belongs to this election."""
+        """Return whether `response` belongs to this election."""
         if self.is_pre_vote != isinstance(answer, PreVoteResponse):
             return False
-        # A granted pre-vote carries the requested term. A grant for an earlier term does not
-        # count.
+        # A granted pre-vote echoes the requested term, so this filters out stale grants.
         return not answer.granted or answer.term == self.term
 
     def record(self, voter: NodeId, granted: bool) -> None:
-        """Count the first answer of `voter`. Repeated answers have no effect."""
+        """Count a voter's first response and ignore any duplicates."""
         self.votes.setdefault(voter, granted)
 
     def outcome(self, configuration: Configuration) -> VoteResult:

@@ -1,9 +1,8 @@
-"""The data types of consensus: log entries, configurations, durable state and storage batches.
+"""Raft data types: log entries, configurations, hard state and storage batches.
 
-One codec serves the log on disk and the wire. Every type that is stored or sent is a
-msgspec Struct written as a MessagePack array. Indexes start at 1. Index 0 with term 0
-is the position before the first entry of every log (Ongaro, "Consensus: Bridging Theory
-and Practice", 2014).
+The same encoding is used on disk and on the wire: everything that is stored or sent is a msgspec
+Struct encoded as a MessagePack array. Indexes start at 1, and index 0 with term 0 denotes the
+position before the first entry (Ongaro, "Consensus: Bridging Theory and Practice", 2014).
 """
 
 from enum import IntEnum
@@ -23,25 +22,26 @@ class EntryKind(IntEnum):
 
 
 class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One entry of the replicated log."""
+    """An entry in the Raft log."""
 
     term: Term
     index: Index
     time: int
-    """Log time [µs]: the cluster's own clock. Leaders set it, and it never decreases."""
+    """Log time in microseconds. This is the cluster's monotonic clock, assigned by the leader."""
     kind: int
     data: bytes
-    """An encoded `LogCommand` or `Configuration`, or nothing."""
+    """An encoded `LogCommand` or `Configuration`, or no bytes for an empty entry."""
 
 
 class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A command for one state machine, with its place in a client session (dissertation §6.3)."""
+    """A state machine command and its position in a client session (dissertation §6.3)."""
 
     machine: int
-    """Number of the state machine: 0 system, 1 sync, 2 config, 3 events, 4 their groups,
-    5 ring, 6 accounts, 7 members."""
+    """The target state machine: 0 system, 1 sync, 2 config, 3 events, 4 consumer groups, 5 ring, 6
+    accounts, 7 members.
+    """
     session: int
-    """Session of the client. 0: no exactly-once guarantee; used to open a session."""
+    """The client's session, or 0 for commands that aren't deduplicated, such as opening one."""
     sequence: int
     answered: int
     """The client has received the results of all sequence numbers up to this one."""
@@ -49,14 +49,14 @@ class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The voters and learners of the group; each tuple is sorted.
+    """The group's voters and learners, as sorted tuples.
 
-    The configuration is joint while `outgoing` is not empty.
+    The configuration is joint if `outgoing` is non-empty.
     """
 
     voters: tuple[NodeId, ...] = ()
     outgoing: tuple[NodeId, ...] = ()
-    """The old voters during a joint change. Decisions then need a majority of both sets."""
+    """The old voters during a joint change, when decisions need a majority of both sets."""
     learners: tuple[NodeId, ...] = ()
     learners_next: tuple[NodeId, ...] = ()
     """Voters that become learners when the joint change ends."""
@@ -67,7 +67,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ConfigurationChange(msgspec.Struct, frozen=True, array_like=True):
-    """A requested change of the configuration. More than one node makes it a joint change."""
+    """A requested membership change. It uses joint consensus if it affects several nodes."""
 
     add_voters: tuple[NodeId, ...] = ()
     add_learners: tuple[NodeId, ...] = ()
@@ -75,7 +75,7 @@ class ConfigurationChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a member that must survive a restart."""
+    """The state that a member must persist across restarts."""
 
     term: Term = Term(0)
     vote: NodeId = NodeId("")
@@ -90,31 +90,31 @@ class SnapshotMark(msgspec.Struct, frozen=True, array_like=True):
     term: Term
     configuration: Configuration
     time: int = 0
-    """Log time of the last covered entry [µs]."""
+    """Log time of the last included entry, in microseconds."""
 
 
 class PersistToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies one batch for storage. Numbers increase by one."""
+    """Identifies a storage batch. Numbers are consecutive."""
 
     number: int
     term: Term
 
 
 class PersistBatch(msgspec.Struct, frozen=True):
-    """One batch for storage. Batches are written in the order in which the core returns them."""
+    """A batch of writes. Storage must persist batches in the order the core emits them."""
 
     token: PersistToken
     entries: tuple[RaftEntry, ...]
-    """Entries to append. They replace everything in the stored log from their first index on."""
+    """Entries to append, overwriting the stored log from their first index onward."""
     hard_state: HardState | None
     snapshot: SnapshotMark | None
-    """A received snapshot that replaces the log and the state.
+    """A snapshot from the leader that replaces both the log and the state.
 
-    Report the batch as `BatchPersisted` once the state machines are restored.
+    The driver reports `BatchPersisted` only after it has restored the state machines.
     """
 
 
-# Reports of the driver. It passes them to `Raft.receive`, like messages.
+# Reports from the driver, which passes them to `Raft.receive` just like messages.
 
 
 class BatchPersisted(msgspec.Struct, frozen=True, gc=False):
@@ -136,21 +136,21 @@ class PeerUnreachable(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
-    """The transfer of a snapshot to this node has ended."""
+    """A snapshot transfer to this node has finished, successfully or not."""
 
     node_id: NodeId
     ok: bool
 
 
 class CommandStamp(msgspec.Struct, frozen=True, gc=False):
-    """The position of a command in the log. `apply` may depend on nothing else but the command."""
+    """A command's log position, the only input that `apply` may use besides the command itself."""
 
     epoch: int
-    """Epoch of the cluster."""
+    """The cluster epoch."""
     index: Index
     term: Term
     time: int
-    """Log time [µs]."""
+    """Log time, in microseconds."""
 
 
 decode_command: Decoder[LogCommand] = Decoder(LogCommand)

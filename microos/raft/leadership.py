@@ -1,9 +1,9 @@
-"""The state and duties that only a leader has.
+"""State and duties specific to the leader.
 
     propose, change ──▶ log ──▶ followers (replication.py)
     heartbeats      ──▶ all members, once per interval
-    quorum check    ──▶ steps down unless a majority has answered within E/2
-    transfer        ──▶ the target catches up, then starts an election at once
+    quorum check    ──▶ step down unless a majority has responded within E/2
+    transfer        ──▶ the target catches up, then campaigns immediately
 
 Source: Ongaro, dissertation, §3.6.2, §3.10, §4.3, §6.2; etcd-io/raft, raft.go.
 """
@@ -58,11 +58,10 @@ class Leadership:
     # The log.
 
     def begin(self, now: float) -> None:
-        """Append an empty entry, so that entries of earlier terms can be committed (§3.6.2).
+        """Append a no-op entry so that entries from earlier terms can be committed (§3.6.2).
 
-        No configuration change is accepted until it is committed. Before that, the majority for the
-        change might not overlap the majority for an earlier leader's change (Ongaro, raft-dev, 10
-        July 2015).
+        Configuration changes are rejected until it commits, because their quorum might otherwise
+        not overlap that of an earlier leader's change (Ongaro, raft-dev, 10 July 2015).
         """
         self.pending_change = self._append(EntryKind.EMPTY, [b""], now).last
 
@@ -71,8 +70,7 @@ class Leadership:
         if self.transferee is not None:
             return ProposalDropped("transfer", self.transferee)
         size = sum(map(len, data))
-        # The first batch is always accepted. Otherwise a batch above the limit would be refused
-        # forever.
+        # Always accept the first batch, or a batch above the limit could never be appended.
         if self.uncommitted_bytes and (
             self.uncommitted_bytes + size > self._settings.uncommitted_bytes_max
         ):
@@ -87,13 +85,13 @@ class Leadership:
         applied: Index,
         now: float,
     ) -> ProposalAppended | ProposalDropped | ProposalRejected:
-        """Append the first configuration on the way to `change`, unless a change is in progress.
+        """Append the configuration that starts `change`, unless another change is in progress.
 
         Args:
             change: The requested change.
-            configuration: The newest configuration in the log.
+            configuration: The latest configuration in the log.
             applied: Index of the last applied entry.
-            now: Own clock [s].
+            now: This member's clock, in seconds.
         """
         if self.transferee is not None:
             return ProposalDropped("transfer", self.transferee)
@@ -105,7 +103,7 @@ class Leadership:
         return self._append_configuration(configurations.apply_change(configuration, change), now)
 
     def leave_joint(self, configuration: Configuration, *, applied: Index, now: float) -> None:
-        """Append the end of the joint change if its first configuration is applied."""
+        """Append the final configuration once the joint one has been applied."""
         if configuration.outgoing and applied >= self.pending_change:
             self._append_configuration(configurations.leave_joint(configuration), now)
 
@@ -127,7 +125,7 @@ class Leadership:
         return ProposalAppended(self._term, first, self._log.last_index)
 
     def _log_time(self, now: float) -> int:
-        """Return the current log time [µs], which advances with the leader's clock."""
+        """Return the current log time in microseconds, which advances with the leader's clock."""
         return self._start_time + int(max(0.0, now - self._elected_at) * 1e6)
 
     # Heartbeats and the quorum check.
@@ -135,24 +133,23 @@ class Leadership:
     def heartbeats(
         self, commit: Index, round: int, now: float
     ) -> list[tuple[NodeId, HeartbeatRequest]]:
-        """Return a heartbeat for each other member, and schedule the next ones.
+        """Return a heartbeat for every other member, and schedule the next round.
 
         Args:
-            commit: Own commit index.
-            round: Number of the newest round of reads.
-            now: Own clock [s].
+            commit: This member's commit index.
+            round: Number of the latest read round.
+            now: This member's clock, in seconds.
         """
         self._next_heartbeat(now)
         return [
-            # Beyond its acknowledged index a follower may have entries that differ from the
-            # leader's.
+            # Cap the commit index at `match`, beyond which the follower's log may differ from ours.
             (node_id, HeartbeatRequest(self._term, min(progress.match, commit), round))
             for node_id, progress in self.replication.progress.items()
             if node_id != self._id
         ]
 
     def _next_heartbeat(self, now: float, *, latest: float = math.inf) -> None:
-        """Schedule the next heartbeat. A leader without followers wakes its host less often."""
+        """Schedule the next heartbeat. A leader without followers wakes up less often."""
         alone = all(node_id == self._id for node_id in self.replication.progress)
         wait = self._settings.election_timeout_max / 2 if alone else 0.0
         wait = max(wait, self._settings.heartbeat_interval)
@@ -161,17 +158,17 @@ class Leadership:
     def check_quorum(
         self, configuration: Configuration, *, applied: Index, late: float, now: float
     ) -> bool:
-        """Return False if the check is due and no majority has answered.
+        """Return False if the quorum check is due and a majority hasn't responded.
 
-        A due check also ends a transfer that did not succeed.
+        A due check also aborts an unfinished leadership transfer.
 
         Args:
-            configuration: The newest configuration in the log.
+            configuration: The latest configuration in the log.
             applied: Index of the last applied entry.
-            late: How late the core was woken [s].
-            now: Own clock [s].
+            late: Seconds by which the core was woken late.
+            now: This member's clock, in seconds.
         """
-        # During the delay this member could neither send heartbeats nor receive answers.
+        # While we were stalled, we could neither send heartbeats nor receive responses.
         self.quorum_deadline += late
         if now < self.quorum_deadline:
             return True
@@ -189,7 +186,8 @@ class Leadership:
     def start_transfer(self, to: NodeId, configuration: Configuration, now: float) -> bool:
         """Stop accepting proposals and bring `to` up to date.
 
-        Return whether it has all entries already.
+        Returns:
+            Whether the transfer was started and its target is already caught up.
         """
         if to in (self._id, self.transferee):
             return False

@@ -1,21 +1,21 @@
-"""The log of one member in memory, and how much of it storage has.
+"""A member's in-memory log, and how much of it has reached stable storage.
 
-             offset          stable           handed          last
+             offset          stable         submitted          last
     ──────────┤├───────────────┤├───────────────┤├──────────────┤
-    compacted  durable           handed to       not yet handed
-                                 storage         to storage
+    compacted  durable           in flight to     not yet submitted
+                                 storage          to storage
 
-All entries from `offset + 1` on are in memory. The snapshot at `mark` covers the
-entries before it. The snapshot may reach further than `offset`, because entries are
-kept for slow followers. A snapshot received from the leader replaces the log. It is
-`pending` until storage has it and the state machines are restored from it.
+Entries from `offset + 1` onward are in memory, and the snapshot at `mark` covers everything
+before them. The snapshot may extend past `offset`, because some entries are retained for slow
+followers. A snapshot from the leader replaces the log, and remains `pending` until it has been
+stored and the state machines have been restored from it.
 
-The log also tracks its configurations. A member uses the newest one from the moment it
-is in the log, committed or not (§4.1). So a committed removal is on disk at a majority
-of the remaining voters. They never need the vote of the removed member again.
+The log also tracks its configuration entries. A member uses the latest one as soon as it is
+appended, committed or not (§4.1). A committed removal is therefore on disk on a majority of the
+remaining voters, which never need the removed member's vote again.
 
-Two logs that contain an entry with the same index and term are equal up to that entry
-(log matching, dissertation §3.5). All comparisons here rely on this property.
+All comparisons rely on the Log Matching Property (§3.5): if two logs contain an entry with the same
+index and term, they are identical up to that entry.
 
 Source: Ongaro, dissertation, §3.5; etcd-io/raft, log.go and log_unstable.go.
 """
@@ -35,7 +35,7 @@ from microos.raft.entry import (
 )
 
 ENTRY_OVERHEAD = 32
-"""Bytes counted for each entry in addition to its data; about what it takes in memory."""
+"""Approximate memory overhead of an entry in bytes, which is counted on top of its data."""
 
 
 class RaftLog:
@@ -47,12 +47,12 @@ class RaftLog:
         mark: SnapshotMark | None = None,
         configuration: Configuration = Configuration(),  # noqa: B008  # Frozen.
     ) -> None:
-        """Build the log from recovered entries, all of them durable.
+        """Build the log from recovered entries, all of which must be durable.
 
         Args:
-            entries: Without gaps. They may begin before `mark`; the oldest one then only provides
-                the position before the rest. They must not begin after `mark.index + 1`.
-            mark: The newest snapshot. Entries that contradict it are discarded.
+            entries: Contiguous entries that start no later than `mark.index + 1`. If they start
+                before `mark`, the oldest one only supplies the position that precedes the rest.
+            mark: The latest snapshot. Entries that conflict with it are discarded.
             configuration: The initial configuration, if there is no snapshot.
         """
         kept = list(entries)
@@ -74,7 +74,7 @@ class RaftLog:
         self._offset, self._offset_term, self._offset_time = before
         self._entries: list[RaftEntry] = []
         self._configurations = [(mark.index, mark.configuration) if mark else (0, configuration)]
-        """(index, configuration), oldest first. The first one is committed."""
+        """(index, configuration) pairs, oldest first. The first is always committed."""
         self._extend(kept)
         self.stable = self.handed = self.last_index
         self._pending_handed = True
@@ -96,13 +96,13 @@ class RaftLog:
 
     @property
     def last_time(self) -> int:
-        """Log time of the last entry [µs]."""
+        """Log time of the last entry, in microseconds."""
         return self._entries[-1].time if self._entries else self._offset_time
 
     def latest_time(self) -> int:
-        """Return the latest log time of any entry [µs].
+        """Return the highest log time of any entry, in microseconds.
 
-        It differs from `last_time` if a faulty leader has appended an earlier time.
+        This differs from `last_time` only if a faulty leader has appended an earlier timestamp.
 
         Cost:
             O(log entries).
@@ -120,18 +120,18 @@ class RaftLog:
 
     @property
     def configuration(self) -> Configuration:
-        """The newest configuration, committed or not."""
+        """The latest configuration, committed or not."""
         return self._configurations[-1][1]
 
     def configurations(self, commit: Index) -> list[Configuration]:
-        """Return the newest configuration at or before `commit`, followed by all later ones."""
+        """Return the latest configuration at or before `commit`, followed by all later ones."""
         committed = sum(index <= commit for index, _ in self._configurations)
         return [configuration for _, configuration in self._configurations[max(0, committed - 1) :]]
 
     def slice(
         self, low: Index, high: Index, *, bytes_max: int = 1 << 62, count_max: int = 1 << 62
     ) -> tuple[RaftEntry, ...]:
-        """Return the entries `low..high`, both included, up to the limits but at least one.
+        """Return entries `low` through `high`, cut off at the limits but never fewer than one.
 
         Cost:
             O(entries returned).
@@ -166,10 +166,11 @@ class RaftLog:
         return Index(first)
 
     def newest_not_above(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """Return (index, term) of the last entry at or before `index` whose term is at most `term`.
+        """Return the index and term of the last entry up to `index` with a term of at most `term`.
 
-        With it, one probe per term finds the place where two logs diverge (dissertation §3.5, end;
-        etcd's `findConflictByTerm`). Term 0 means that the entry is compacted and its term unknown.
+        This lets the leader find where two logs diverge with one probe per term (end of
+        dissertation §3.5; etcd's `findConflictByTerm`). A term of 0 means that the entry is
+        compacted and its term is unknown.
 
         Cost:
             O(log entries), because terms never decrease along a log.
@@ -187,27 +188,27 @@ class RaftLog:
         return Index(max(0, self._offset - 1)), Term(0)
 
     def is_at_least(self, last_index: Index, last_term: Term) -> bool:
-        """Return whether a log with this last entry is at least as new as this one (§3.6.1)."""
+        """Return whether a log with this last entry is at least as up-to-date as ours (§3.6.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
-    # Changes.
+    # Mutation.
 
     def append(self, entries: Sequence[RaftEntry]) -> None:
-        """Append entries, as leader."""
+        """Append the leader's own entries."""
         self._extend(entries)
 
     def merge(self, entries: Sequence[RaftEntry], commit: Index) -> Index | None:
-        """Take over the leader's entries, as follower.
+        """Merge the leader's entries into a follower's log.
 
-        The log is truncated only at a real conflict. Otherwise a late or repeated message would
-        remove entries that a newer one has brought (§3.5; a common bug).
+        The log is truncated only at an actual conflict. Otherwise, a delayed or duplicated message
+        would remove entries that a newer one delivered, which is a common bug (§3.5).
 
         Args:
-            entries: Without gaps. The entry before the first one is in this log.
-            commit: This member's commit index. A conflict at or below it is impossible.
+            entries: Contiguous entries whose predecessor is already in this log.
+            commit: This member's commit index, at or below which there can be no conflict.
 
         Returns:
-            Index of the first removed entry, or None if none was removed.
+            Index of the first truncated entry, or None if nothing was truncated.
         """
         for position, entry in enumerate(entries):
             own = self.term(entry.index)
@@ -222,7 +223,7 @@ class RaftLog:
         return None
 
     def restore(self, mark: SnapshotMark) -> None:
-        """Replace the log by a received snapshot that is not stored yet."""
+        """Replace the log with a snapshot from the leader that hasn't been stored yet."""
         self._entries.clear()
         self._configurations = [(mark.index, mark.configuration)]
         self._offset, self._offset_term, self._offset_time = mark.index, mark.term, mark.time
@@ -231,9 +232,9 @@ class RaftLog:
         self._pending_handed = False
 
     def compact(self, mark: SnapshotMark, first: Index) -> bool:
-        """Remove the entries before `first`, which `mark` covers.
+        """Discard the entries before `first`, and return whether there were any.
 
-        Return whether any were removed.
+        The snapshot at `mark` must cover them.
         """
         assert first <= mark.index + 1
         if self.mark is not None and mark.index < self.mark.index:
@@ -252,7 +253,7 @@ class RaftLog:
     # Storage.
 
     def hand_out(self) -> tuple[tuple[RaftEntry, ...], SnapshotMark | None]:
-        """Return the entries and the snapshot that storage lacks, and mark them as handed out."""
+        """Return the entries and snapshot that storage still needs, and mark them as submitted."""
         entries = tuple(self._entries[self.handed - self._offset :])
         snapshot = None if self._pending_handed else self.pending
         self.handed = self.last_index
@@ -260,7 +261,7 @@ class RaftLog:
         return entries, snapshot
 
     def persisted(self, index: Index, term: Term) -> None:
-        """Mark the log as durable up to the entry (index, term) if it still has that entry."""
+        """Mark the log as durable up to (index, term), provided that it still has that entry."""
         if index > self.stable and self.term(index) == term:
             assert index <= self.handed
             self.stable = index
@@ -271,9 +272,9 @@ class RaftLog:
             self.pending = None
 
     def check(self) -> None:
-        """Assert the invariants between the parts of the log.
+        """Assert the log's structural invariants.
 
-        Cost: O(1); each append checks its own entries.
+        Cost: O(1), because entries are checked as they are appended.
         """
         assert self._offset <= self.stable <= self.handed <= self.last_index
         assert (self._offset == 0) == (self._offset_term == 0)

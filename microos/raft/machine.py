@@ -1,9 +1,9 @@
-"""The interface of a replicated state machine. Every member applies the same log in the same order.
+"""The replicated state machine interface.
 
-`apply` is deterministic and never raises. It depends only on its arguments and on the
-commands applied before: not on a clock, the order of a set or the environment. An
-invalid command returns `CommandRejected`. An exception stops the node, because a stopped
-replica is better than a divergent one.
+Every member applies the same log in the same order, so `apply` must be deterministic. It may depend
+only on its arguments and on earlier commands, never on a clock, set iteration order or the
+environment. It must not raise either: an invalid command returns `CommandRejected`. An exception
+halts the node, because a stopped replica is better than a divergent one.
 """
 
 from abc import ABC, abstractmethod
@@ -26,12 +26,12 @@ class CommandRejected(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The result of a command that a state machine rejects."""
 
     error: str
-    """The error class: `ConflictError`, `LimitError`, `RejectedError`, `UnavailableError`."""
+    """Name of the exception class, such as `ConflictError` or `LimitError`."""
     reason: str
     message: str
 
     def to_error(self) -> MicroosError:
-        """Return the exception that the submitter of the command raises."""
+        """Return the exception to raise on the node that submitted the command."""
         return error_from_name(self.error, self.message, self.reason)
 
 
@@ -41,41 +41,41 @@ def rejected(error: str, reason: str, message: str) -> bytes:
 
 
 class CommandOutcome(msgspec.Struct, frozen=True):
-    """The result and the events of one command."""
+    """The result of a command and the events it emitted."""
 
     result: bytes
-    """MessagePack of the state machine's own result Struct, or of `CommandRejected`. Kept for retries."""
+    """The encoded result or `CommandRejected`, which is cached for retries."""
     events: tuple[object, ...] = ()
-    """Delivered to the listeners on this node, in log order. Never stored."""
+    """Events for this node's listeners, delivered in log order and never stored."""
     revoked: tuple[NodeId, ...] = ()
-    """The sessions of these nodes end with this command."""
+    """Nodes whose sessions end with this command."""
 
 
 class StateMachine(Protocol):
-    """One state machine of the replicated state.
+    """A state machine that is replicated through the Raft log.
 
-    Its class creates an empty one without arguments.
+    Calling the class without arguments must create an empty instance.
     """
 
     number: int
     name: str
-    """For people: what it stores."""
+    """A human-readable name for what the machine stores."""
     version: int
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
-        """Apply one command of `session`; 0 if it belongs to no session."""
+        """Apply a command. `session` is 0 if the command doesn't belong to one."""
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         """Release what the ended sessions own, and return the resulting events."""
 
     def snapshot(self) -> bytes:
-        """Return the current state. Equal states give equal bytes."""
+        """Serialize the current state. Equal states must produce identical bytes."""
 
     def restore(self, data: bytes) -> None:
-        """Replace the state by a frozen one of the same version. No bytes are the empty state.
+        """Restore a snapshot of the same version. Empty `data` resets the machine.
 
         Raises:
-            RemoteProtocolError: The bytes are not a frozen state of this machine.
+            RemoteProtocolError: If `data` is not a valid snapshot of this machine.
         """
 
     def check(self) -> None:
@@ -83,15 +83,15 @@ class StateMachine(Protocol):
 
 
 class TypedMachine(ABC, Generic[C, R, S]):
-    """The base of all built-in machines, which converts between their types and the log's bytes.
+    """Base class of the built-in state machines, which handles encoding and decoding for them.
 
         class Counter(TypedMachine[Add | Reset, Total, CounterState]): ...
 
         total = await kernel.log.execute(Counter, Add(1), timeout=5.0)
 
-    The type arguments are the machine's commands, results and snapshot; the snapshot type must
-    yield the empty state when called without arguments. `execute` rejects a command by raising a
-    `MicroosError`, and the node that submitted the command raises an equal one.
+    The type arguments are the machine's command, result and snapshot types. Calling the snapshot
+    type without arguments must yield the empty state. `execute` rejects a command by raising a
+    `MicroosError`, which is re-raised on the node that submitted it.
     """
 
     number: int
@@ -126,7 +126,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
 
     @abstractmethod
     def load(self, state: S) -> None:
-        """Replace the state. Raise a RemoteProtocolError if it is inconsistent."""
+        """Replace the state, raising `RemoteProtocolError` if it is inconsistent."""
 
     @abstractmethod
     def check(self) -> None:

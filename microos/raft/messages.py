@@ -1,8 +1,8 @@
-"""The messages between the members of a Raft group.
+"""Messages exchanged by the members of a Raft group.
 
-Each message is a MessagePack array `[kind, term, ...]`. The term is the sender's,
-except in a `PreVoteRequest` and its grant, where it is the term asked for. The link identifies
-sender and receiver. Snapshot data travels separately.
+Each message is a MessagePack array `[kind, term, ...]`. The term is the sender's, except in a
+`PreVoteRequest` and its grant, which carry the proposed term. The link identifies the sender and
+receiver, and snapshot data is transferred separately.
 
 | kind | message | from, to |
 |---|---|---|
@@ -39,29 +39,26 @@ from microos.raft.entry import (
 )
 
 ENTRIES_MAX = 65_536
-"""Maximum number of entries or commands in a received message. Sent messages obey the settings."""
+"""Maximum entries or commands per incoming message. The settings limit outgoing messages."""
 
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 AnyTerm = Annotated[Term, Meta(ge=0, le=(1 << 62) - 1)]
-"""The core follows leaps in slow steps, so no term comes close to the maximum."""
+"""The core rate-limits large jumps, so no term ever approaches this maximum."""
 AnyIndex = Annotated[Index, Meta(ge=0, lt=(1 << INDEX_BITS) - ENTRIES_MAX)]
-"""The entries of one append after this index can still be `packed`."""
+"""Leaves enough headroom that every entry of an append after this index can still be packed."""
 TIME_MAX = (1 << 62) - 1
-"""Latest log time in a received message [µs]."""
+"""The highest log time accepted in a message, in microseconds."""
 _Command = Annotated[bytes, Meta(max_length=limits.COMMAND_MAX)]
 AnyNode = Annotated[NodeId, Meta(min_length=1, max_length=limits.NAME_LENGTH)]
 
 
 class _BaseVoteRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     term: AnyTerm
-    """The term asked for."""
+    """The term that the candidate is campaigning for."""
     last_index: AnyIndex
     last_term: AnyTerm
     commit: AnyIndex = Index(0)
-    """The sender's commit index.
-
-    It tells a member that missed its removal that it must not campaign.
-    """
+    """The sender's commit index, from which a member that missed its removal learns of it."""
     commit_term: AnyTerm = Term(0)
     """Term of the entry at `commit`."""
 
@@ -72,32 +69,31 @@ class _BaseVoteResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     commit: AnyIndex = Index(0)
     commit_term: AnyTerm = Term(0)
     sync_time: Number = 0
-    """In a grant: how long the sender takes to make a vote durable [µs]."""
+    """In a grant, the microseconds that the sender takes to persist a vote."""
 
 
 class PreVoteRequest(_BaseVoteRequest, frozen=True, tag=1):
-    """Ask whether the receiver would grant a vote in this term.
-
-    Changes no state (dissertation §9.6).
-    """
+    """Asks whether the receiver would vote in this term, without changing its state (§9.6)."""
 
 
 class PreVoteResponse(_BaseVoteResponse, frozen=True, tag=2):
-    """The answer to a `PreVoteRequest`.
+    """The response to a `PreVoteRequest`.
 
-    A grant repeats the requested term, a refusal carries the sender's term.
+    A grant echoes the requested term, while a rejection carries the sender's term.
     """
 
 
 class VoteRequest(_BaseVoteRequest, frozen=True, tag=3):
-    """Request a vote in this term (RequestVote, §3.4)."""
+    """Requests a vote in this term (RequestVote, §3.4)."""
 
     force: bool = False
-    """The leader itself asked for this election, so its lease does not prevent it."""
+    """Whether this election is part of a leadership transfer, which overrides the leader's
+    lease.
+    """
 
 
 class VoteResponse(_BaseVoteResponse, frozen=True, tag=4):
-    """The answer to a `VoteRequest`, sent once the vote is durable."""
+    """The response to a `VoteRequest`, sent once the vote is durable."""
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
@@ -120,23 +116,23 @@ class AppendResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=Fal
     index: AnyIndex
     reject: bool = False
     hint_index: AnyIndex = Index(0)
-    """If rejected: the last entry at which the logs may match."""
+    """In a rejection, the last index at which the logs may match."""
     hint_term: AnyTerm = Term(0)
     """Term of the entry at `hint_index`; 0 if unknown."""
 
 
 class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Confirms the leader to its followers."""
+    """Asserts the sender's leadership."""
 
     term: AnyTerm
     commit: AnyIndex
-    """Never more than the receiver has acknowledged."""
+    """The leader's commit index, capped at the receiver's match index."""
     round: Number
-    """Number of the newest round of reads."""
+    """Number of the latest read round."""
 
 
 class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Confirms that the receiver led when it sent `round`."""
+    """Confirms that the receiver was still the leader when it sent `round`."""
 
     term: AnyTerm
     round: Number
@@ -145,7 +141,7 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """Replaces the receiver's log up to `mark`.
 
-    Delivered once the snapshot data has arrived completely.
+    The driver delivers it to the core only after all of the snapshot data has arrived.
     """
 
     term: AnyTerm
@@ -153,20 +149,20 @@ class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=Fa
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Tells the target of a leadership transfer to start an election at once (§3.10)."""
+    """Instructs the target of a leadership transfer to campaign immediately (§3.10)."""
 
     term: AnyTerm
 
 
 class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """Asks the leader to transfer its leadership to voter `to`."""
+    """Asks the leader to transfer leadership to the voter `to`."""
 
     term: AnyTerm
     to: AnyNode
 
 
 class ProposeRequest(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Asks the leader to append these commands. Never forwarded again and never answered."""
+    """Forwards commands to the leader. It is never forwarded again and has no response."""
 
     term: AnyTerm
     data: Annotated[tuple[_Command, ...], Meta(min_length=1, max_length=ENTRIES_MAX)]
@@ -180,7 +176,7 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=
 
 
 class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """The index for the read of `context`."""
+    """The read index for the request identified by `context`."""
 
     term: AnyTerm
     context: Number
@@ -206,11 +202,11 @@ Message: TypeAlias = (
 
 
 def split_commands(data: Sequence[bytes], bytes_max: int) -> Iterator[tuple[bytes, ...]]:
-    """Split encoded commands into batches, one for each `ProposeRequest`.
+    """Split encoded commands into batches, one per `ProposeRequest`.
 
     Args:
-        data: At least one command.
-        bytes_max: Bytes per batch. A command that is larger gets a batch alone.
+        data: One or more commands.
+        bytes_max: Maximum bytes per batch. A larger command gets a batch of its own.
     """
     batch: list[bytes] = []
     size = 0
@@ -225,19 +221,19 @@ def split_commands(data: Sequence[bytes], bytes_max: int) -> Iterator[tuple[byte
 
 
 class RaftMessageDecoder(Decoder[Message]):
-    """Decodes one message and rejects messages that no correct member sends."""
+    """Decodes a Raft message, rejecting any that a correct member could not have sent."""
 
     def __init__(self) -> None:
         super().__init__(Message)
         self._name = "a Raft message"
 
     def __call__(self, data: bytes | memoryview) -> Message:
-        """Return the decoded message. The core may rely on its form.
+        """Return the decoded message, which the core can assume to be well-formed.
 
         Raises:
-            RemoteProtocolError: Not a message; or its entries have gaps, decreasing or future
-                terms, an impossible time, size or configuration; or a snapshot has an impossible
-                position.
+            RemoteProtocolError: If `data` isn't a Raft message; if its entries have gaps,
+                decreasing or future terms, or an invalid time, size or configuration; or if it
+                describes a snapshot at an impossible position.
         """
         message = super().__call__(data)
         if isinstance(message, AppendRequest):
@@ -260,7 +256,7 @@ def _check_append(message: AppendRequest) -> None:
                 f"expected entry {index} of a term within {term}..{message.term}, "
                 f"found entry {entry.index} of term {entry.term}"
             )
-        # A time before that of the entry before it is accepted, and clamped when it is applied.
+        # A timestamp that goes backward is accepted here and clamped when the entry is applied.
         if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:
             raise RemoteProtocolError(
                 f"expected an entry of time 0..{TIME_MAX} with at most {limits.COMMAND_MAX} bytes, "
@@ -274,7 +270,7 @@ def _check_append(message: AppendRequest) -> None:
 
 
 def check_mark(message: InstallSnapshot) -> None:
-    """Raise a RemoteProtocolError if no log can have a snapshot at this position."""
+    """Raise `RemoteProtocolError` if no log could have a snapshot at this position."""
     mark = message.mark
     is_possible = (
         1 <= mark.index < (1 << INDEX_BITS) - ENTRIES_MAX
@@ -297,16 +293,16 @@ def _check_configuration(configuration: Configuration) -> None:
 
 
 def pack_for_epoch(epoch: int, message: bytes) -> bytes:
-    """Return an encoded message as a frame of one cluster epoch.
+    """Prefix an encoded message with its cluster epoch, as a big-endian 32-bit integer.
 
-    The groups of two epochs may have the same members but nothing else in common, so every frame
-    starts with its epoch as a big-endian 32-bit integer.
+    The Raft groups of two epochs may share members but nothing else, so their messages must never
+    mix.
     """
     return epoch.to_bytes(4, "big") + message
 
 
 def unpack_epoch(frame: bytes) -> tuple[int, memoryview]:
-    """Return the cluster epoch of a frame, and its encoded message."""
+    """Split a frame into its cluster epoch and encoded message."""
     return int.from_bytes(frame[:4], "big"), memoryview(frame)[4:]
 
 

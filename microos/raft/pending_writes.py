@@ -1,14 +1,14 @@
-"""Batches that storage is writing, and messages that must wait until a batch is durable.
+"""In-flight storage batches, and the messages that are held until a batch is durable.
 
-    hand_out ──▶ batch 7 ─▶ batch 8 ─▶ batch 9 ──▶ storage
-                   │          │
-    promise ────▶ held       held ──Persisted(8)──▶ sent
+    take_batch ─▶ batch 7 ─▶ batch 8 ─▶ batch 9 ──▶ storage
+                    │          │
+    promise ─────▶ held       held ──BatchPersisted(8)──▶ sent
 
-A batch confirms the log as it was when the batch was handed out. A message that makes a
-promise, such as a vote, waits for the newest batch. A disk counts as stalled if a batch takes
-too long. A new commit index alone needs no batch; the next one contains it.
+A durable batch confirms the log as it was when that batch was submitted. A message that makes a
+promise, such as a vote, waits for the latest batch. The disk is considered stalled if a batch takes
+too long. A new commit index doesn't warrant a batch of its own and rides along with the next one.
 
-Source: the rules are those of etcd-io/raft, raft.go (asynchronous storage writes).
+Source: etcd-io/raft, raft.go (asynchronous storage writes).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from microos.raft.log import RaftLog
 from microos.raft.messages import Message
 
 SYNC_SAMPLES = 3
-"""The sync time is the shortest of this many syncs, so a single slow sync does not change it."""
+"""The fsync latency is the minimum of this many samples, so one outlier doesn't affect it."""
 
 
 class InflightBatch(NamedTuple):
-    """A batch in progress, and the log state that it confirms once it is durable."""
+    """An in-flight batch, and the log state that it confirms once it is durable."""
 
     number: int
     term: Term
@@ -38,41 +38,36 @@ class InflightBatch(NamedTuple):
 
 
 class PendingWrites:
-    """All batches of one member in progress, and the messages that wait for them."""
+    """A member's in-flight batches and the messages that are waiting for them."""
 
     def __init__(self, hard_state: HardState, *, stall_after: float) -> None:
-        """Start with no batch in progress.
-
-        Args:
-            hard_state: The durable state.
-            stall_after: See the attribute.
-        """
+        """Start from the durable `hard_state`, with no batches in flight."""
         self.handed = hard_state
-        """The state that was last handed to storage."""
+        """The hard state most recently submitted to storage."""
         self.batches: deque[InflightBatch] = deque()
         self.stall_reported = False
         """Whether the current stall has been reported."""
         self.stall_after = stall_after
-        """A disk counts as stalled after a batch has been in progress for this long [s]."""
+        """Seconds that a batch may be in flight before the disk is considered stalled."""
         self._sync_times: deque[float] = deque(maxlen=SYNC_SAMPLES)
         self._number = 0
         self._new_promises: list[tuple[NodeId, Message]] = []
         self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
 
     def promise(self, node_id: NodeId, message: Message) -> None:
-        """Send `message` once all state up to now is durable.
+        """Send `message` once all current state is durable.
 
-        A message to this member is received then.
+        A message addressed to this member is delivered locally at that point.
         """
         self._new_promises.append((node_id, message))
 
     @property
     def has_promises(self) -> bool:
-        """Whether this turn has made a promise."""
+        """Whether any promises were made in this turn."""
         return bool(self._new_promises)
 
     def hand_out(self, state: HardState, log: RaftLog, now: float) -> PersistBatch | None:
-        """Return the changes of `log` and `state` as one batch, or None if none must be durable."""
+        """Return the changes to `log` and `state` as a batch, or None if none needs persisting."""
         entries, snapshot = log.hand_out()
         voted = (state.term, state.vote) != (self.handed.term, self.handed.vote)
         if not entries and snapshot is None and not voted:
@@ -80,8 +75,8 @@ class PendingWrites:
         changed = state != self.handed
         self.handed = state
         self._number += 1
-        # Each batch confirms the whole log in the current term. So the next batch confirms what
-        # an overwritten or earlier batch no longer can (the ABA race of etcd-io/raft).
+        # Each batch confirms the whole log in the current term, so the next one covers whatever an
+        # overwritten or earlier batch no longer can (the ABA race described in etcd-io/raft).
         self.batches.append(
             InflightBatch(
                 self._number,
@@ -100,13 +95,13 @@ class PendingWrites:
         )
 
     def hold(self, id: NodeId) -> list[tuple[NodeId, Message]]:
-        """Hold the promises of this turn until the newest batch is durable.
+        """Hold this turn's promises until the latest batch is durable.
 
         Args:
-            id: This member's id.
+            id: This member's node ID.
 
         Returns:
-            The promises that can be sent at once, because no batch is in progress.
+            The promises that can be sent immediately because no batch is in flight.
         """
         if not self._new_promises:
             return []
@@ -121,7 +116,7 @@ class PendingWrites:
         return []
 
     def persisted(self, token: PersistToken, now: float) -> list[InflightBatch]:
-        """Remove and return the batches that are durable by `token`."""
+        """Remove and return the batches up to and including `token`."""
         durable: list[InflightBatch] = []
         while self.batches and self.batches[0].number <= token.number:
             durable.append(self.batches.popleft())
@@ -141,16 +136,16 @@ class PendingWrites:
 
     @property
     def sync_time(self) -> int:
-        """How long it usually takes to make a promise durable on this member [µs]."""
+        """Microseconds that this member typically takes to persist a promise."""
         return int(min(self._sync_times, default=0.0) * 1e6)
 
     @property
     def oldest(self) -> float:
-        """Start of the oldest sync in progress [s]; inf if there is none."""
+        """When the oldest in-flight batch was submitted, or infinity if there is none."""
         return self.batches[0].since if self.batches else math.inf
 
     def stalls_at(self, times: int = 1) -> float:
-        """Return when the oldest sync in progress will have taken `times` × `stall_after`."""
+        """Return when the oldest batch will have been in flight for `times` × `stall_after`."""
         return self.oldest + times * self.stall_after
 
     def is_stalled(self, now: float, times: int = 1) -> bool:

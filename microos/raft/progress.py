@@ -1,4 +1,4 @@
-"""The leader's view of one follower's log, and the limit on unacknowledged appends.
+"""The leader's view of a follower's log, and flow control for its appends.
 
           rejected, unreachable
         ┌──────────────────────────┐
@@ -9,14 +9,14 @@
         └──── entries ──▶ snapshot ◀┘
             compacted away
 
-In state probe the leader sends one append and waits, because it does not know where the
-logs match. In state replicate it sends ahead up to the window. In state snapshot it
-sends nothing until the transfer is over.
+In the probe state, the leader doesn't know where the logs match, so it sends one append at a time.
+In the replicate state, it pipelines appends up to the size of the window. In the snapshot state, it
+sends nothing until the transfer has finished.
 
     Invariant: 0 <= match < next
 
-Source: Ongaro, dissertation, §10.2.1 (pipelining); etcd-io/raft, tracker/progress.go,
-tracker/inflights.go and their rules on stale answers.
+Source: Ongaro, dissertation, §10.2.1 (pipelining); etcd-io/raft, tracker/progress.go and
+tracker/inflights.go, including their handling of stale responses.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ProgressState(Enum):
 
 
 class Inflights:
-    """The unacknowledged appends to one follower, oldest first, as (last index, bytes)."""
+    """A sliding window of unacknowledged appends, as (last index, bytes), oldest first."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
         self._count_max = count_max
@@ -49,7 +49,7 @@ class Inflights:
 
     @property
     def full(self) -> bool:
-        """Whether no more entries may be sent. The last message may exceed the byte limit."""
+        """Whether the window is full. The last message may overshoot the byte limit."""
         return len(self._sent) >= self._count_max or self.bytes >= self._bytes_max
 
     def add(self, last: Index, size: int) -> None:
@@ -76,12 +76,12 @@ class FollowerProgress:
         self.next = next
         self.state = ProgressState.PROBE
         self.paused = False
-        """Send nothing until the follower answers anything."""
+        """Whether sending is paused until the follower's next response."""
         self.active = active
-        """Whether the follower answered since the last quorum check."""
+        """Whether the follower has responded since the last quorum check."""
         self.window = window
         self.snapshot = Index(0)
-        """Index of the snapshot in transfer; 0 if none."""
+        """Index of the snapshot being transferred, or 0 if there is none."""
         self.sent_commit = Index(0)
         """Highest commit index that an append has carried to the follower."""
 
@@ -89,7 +89,7 @@ class FollowerProgress:
     def is_paused(self) -> bool:
         return self.paused or self.state is ProgressState.SNAPSHOT
 
-    # Answers.
+    # Responses.
 
     def acknowledge(self, index: Index) -> bool:
         """Record that the follower has the entries up to `index`; return whether that is new."""
@@ -101,11 +101,11 @@ class FollowerProgress:
         return True
 
     def reject(self, rejected: Index, hint: Index) -> bool:
-        """Step back after a rejected append. Return False if the rejection is stale.
+        """Rewind after a rejected append, or return False if the rejection is stale.
 
         Args:
-            rejected: The previous index of the rejected append.
-            hint: The last entry at which both logs may match.
+            rejected: The `previous_index` of the rejected append.
+            hint: The last index at which the logs may match.
         """
         if self.state is ProgressState.SNAPSHOT:
             return False
@@ -115,13 +115,13 @@ class FollowerProgress:
                 return False
             self.become_probe()
             return True
-        # Only one probe is in progress. A rejection of another one is a late duplicate.
+        # Only one probe is in flight, so a rejection of any other is a late duplicate.
         if rejected != self.next - 1:
             return False
         if rejected == self.match:
-            # The follower lacks an entry that was acknowledged in its name. A process with a copy
-            # of its data directory did that, before it ended. Without this line, the follower
-            # would get no entries until the next election.
+            # The follower lacks an entry that was acknowledged under its ID, by a process that ran
+            # on a copy of its data directory and has since exited. Without this reset, the follower
+            # would receive no entries until the next election.
             self.match = Index(0)
         self._move_next(max(min(rejected, Index(hint + 1)), Index(self.match + 1)))
         self.paused = False
@@ -154,8 +154,8 @@ class FollowerProgress:
             if count:
                 self.next = Index(last + 1)
                 self.window.add(last, size)
-            # With a full window only empty appends are sent, one per heartbeat answer. Without
-            # them, losing all messages of a window would block the follower forever.
+            # While the window is full, each heartbeat response triggers one empty append.
+            # Otherwise, losing a whole window of messages would block the follower forever.
             self.paused = self.window.full
         else:
             assert self.state is ProgressState.PROBE
@@ -163,7 +163,7 @@ class FollowerProgress:
         self.sent_commit = commit
 
     def can_move_commit(self, commit: Index) -> bool:
-        """Return whether an append would raise the follower's commit index."""
+        """Return whether an append would advance the follower's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
     def check(self) -> None:

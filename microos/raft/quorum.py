@@ -1,14 +1,12 @@
-"""Majority decisions, for one set of voters and for the two sets of joint consensus.
+"""Quorum calculations for a single voter set and for the two sets of joint consensus.
 
-A decision needs more than half of the voters. Any two majorities share a member, so two
-decisions never contradict each other. During a joint change a decision needs a majority
-of both sets.
+A decision needs more than half of the voters. Any two majorities intersect, so decisions never
+conflict. In a joint configuration, a decision needs a majority of both sets.
 
     voters   1  2  3  4  5          sorted descending    9 7 5 3 3
     value    9  3  7  5  3          a majority has reached the 3rd of 5 values: 5
 
-An empty set of voters agrees to everything. Therefore a configuration that is not joint
-needs no special case.
+An empty voter set agrees to everything, so a configuration that isn't joint needs no special case.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), §4.3; etcd-io/raft,
 quorum/majority.go and quorum/joint.go.
@@ -23,7 +21,7 @@ from microos._base.types import NodeId
 from microos.raft.entry import Configuration
 
 EVERYTHING = 1 << 62
-"""The value reached by an empty set of voters."""
+"""The quorum index of an empty voter set."""
 
 
 class VoteResult(Enum):
@@ -40,11 +38,11 @@ def majority(count: int) -> int:
 
 
 def vote_result(voters: Sequence[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Return the state of the election among one set of voters.
+    """Return the state of the election within one voter set.
 
     Args:
-        voters: Distinct nodes. An empty set has won.
-        votes: Answers so far. Answers of other nodes are ignored.
+        voters: Distinct node IDs. An empty set always wins.
+        votes: The votes received so far. Those from other nodes are ignored.
     """
     if not voters:
         return VoteResult.WON
@@ -89,7 +87,7 @@ def joint_quorum_index(configuration: Configuration, values: Mapping[NodeId, int
 def failure_tolerance(configuration: Configuration, live: Container[NodeId]) -> int:
     """Return how many of the `live` voters may fail before the group loses its quorum.
 
-    A negative number says how many voters must return first.
+    If the quorum is already lost, the result is minus the number of voters that must return.
     """
     halves = (configuration.voters, configuration.outgoing)
     return min(

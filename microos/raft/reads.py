@@ -1,21 +1,19 @@
-"""Linearizable reads that do not write to the log (ReadIndex).
+"""Linearizable reads that bypass the log (ReadIndex).
 
-A leader cannot know by itself that it still leads. It records its commit index and
-sends a round of heartbeats. The answers of a majority prove that it still led when the
-round was sent. The recorded index is then safe to read at. All reads of one turn share a
-round. Round numbers are never reused, so an answer to an earlier round proves nothing
-for a later read.
+A leader may have been deposed without knowing it. It therefore records its commit index and sends
+a round of heartbeats; responses from a quorum prove that it was still the leader when it sent them,
+which makes the recorded index safe to read at. All reads in a turn share one round. Round numbers
+are never reused, so a response to an earlier round can't confirm a later read.
 
-    read a ─┐                         answered by a majority
+    read a ─┐                        acknowledged by a quorum
     read b ─┴─ round 7, commit 42 ──────────────────────────▶ a, b: read at 42
     read c ─── round 8, commit 45 ──▶ …
 
-A read waits until the leader has committed an entry of its own term. Before that, its
-commit index may be lower than the last acknowledged write (§6.4).
+Reads wait until the leader has committed an entry from its own term, because until then its commit
+index may trail the last acknowledged write (§6.4).
 
-Other members ask their leader for the index. Their request numbers start at a random
-value, so an answer to a request from before a restart is not mistaken for a current
-one.
+Followers and learners request the read index from the leader. Their request numbers start at a
+random value, so that a response from before a restart isn't mistaken for a current one.
 
 Source: Ongaro, dissertation, §6.4; etcd-io/raft, read_only.go; etcd#20418 for the
 effect of a reused context.
@@ -31,10 +29,7 @@ from microos.raft.entry import Configuration
 from microos.raft.quorum import joint_quorum_index
 
 READS_MAX = 65_536
-"""Maximum number of waiting reads per member.
-
-Further reads are dropped, as on a change of leader.
-"""
+"""Maximum pending reads per member. Further reads are dropped, as on a leader change."""
 
 
 class LinearizableRead(NamedTuple):
@@ -51,11 +46,11 @@ class _ReadRound(NamedTuple):
 
 
 class ReadIndexQueue:
-    """The reads of one member. A leader confirms them in rounds, other members ask the leader."""
+    """A member's pending reads, which the leader confirms in rounds and other members forward."""
 
     def __init__(self, nonce: int) -> None:
         self.round = 0
-        """Number of the newest round sent. It increases across terms."""
+        """Number of the latest round sent. It keeps increasing across terms."""
         self._waiting: list[LinearizableRead] = []
         self._rounds: deque[_ReadRound] = deque()
         self._reads_in_rounds = 0
@@ -71,7 +66,7 @@ class ReadIndexQueue:
         """Whether reads are waiting for the next round."""
         return bool(self._waiting)
 
-    # As leader.
+    # Leader.
 
     def wait(self, read: LinearizableRead) -> bool:
         """Add `read` to the next round. Return False if too many reads are waiting."""
@@ -90,17 +85,14 @@ class ReadIndexQueue:
         return self.round
 
     def echo(self, node_id: NodeId, number: int) -> None:
-        """Record that `node` has answered round `number`.
-
-        Numbers that were never sent are ignored.
-        """
+        """Record a node's acknowledgement of round `number`, unless no such round was sent."""
         if self._echoed.get(node_id, 0) < number <= self.round:
             self._echoed[node_id] = number
 
     def confirmed(
         self, configuration: Configuration
     ) -> list[tuple[int, Index, tuple[LinearizableRead, ...]]]:
-        """Remove and return the rounds that a majority has answered, as (number, index, reads)."""
+        """Remove and return the rounds acknowledged by a quorum, as (number, index, reads)."""
         if not self._rounds:
             return []
         reached = joint_quorum_index(configuration, self._echoed)
@@ -109,13 +101,13 @@ class ReadIndexQueue:
             done.append(self._rounds.popleft())
             self._reads_in_rounds -= len(done[-1][2])
         if not self._rounds:
-            self._echoed.clear()  # Removed members must not stay here.
+            self._echoed.clear()  # Avoid leaking entries for removed members.
         return done
 
-    # As follower or learner.
+    # Follower or learner.
 
     def ask(self, context: int, now: float) -> int | None:
-        """Return the request number for the leader, or None if too many reads are waiting."""
+        """Register a forwarded read and return its request number, or None if at the limit."""
         if len(self) >= READS_MAX:
             return None
         self._number += 1
@@ -129,7 +121,7 @@ class ReadIndexQueue:
 
     @property
     def oldest(self) -> float | None:
-        """When the oldest open request was made [s]; None if there is none."""
+        """When the oldest outstanding request was made, or None if there is none."""
         return next(iter(self._asked.values()))[1] if self._asked else None
 
     def expire(self, now: float, timeout: float) -> list[int]:
@@ -143,13 +135,10 @@ class ReadIndexQueue:
             contexts.append(context)
         return contexts
 
-    # In any role.
+    # Any role.
 
     def drop(self) -> list[int]:
-        """Remove all reads after a change of role or leader.
-
-        Return the contexts of reads made on this member.
-        """
+        """Drop all reads after a role or leader change, and return the local ones' contexts."""
         reads = [*self._waiting, *(read for round in self._rounds for read in round.reads)]
         contexts = [read.context for read in reads if read.requester is None]
         contexts.extend(context for context, _ in self._asked.values())

@@ -1,14 +1,14 @@
-"""Replicates the leader's log to its followers, and handles appends on a follower.
+"""Log replication: sending appends on the leader, and handling them on a follower.
 
     leader    … 4 5 5 5 6 6 │             previous = where the leader expects the logs to match
     follower  … 4 5 5 4 4   │             rejected: "try (4, term 5)", one probe per term
 
-During a turn, followers are only marked as needing an append. The appends are built
-once, at the end of the turn. Proposals, answers and a higher commit index thus become
-one message per follower.
+During a turn, followers are only marked as needing an append. The appends are built at the end of
+the turn, which coalesces proposals, responses and commit index updates into one message per
+follower.
 
-An entry is committed when a majority has it *and* it is of the leader's own term. Older
-entries are committed together with it (figure 8 of the paper).
+An entry is committed once a majority has it *and* it belongs to the leader's own term. Older
+entries are committed along with it (figure 8 of the paper).
 
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
 (2014), §5.3, §5.4.2; dissertation, §3.5, §3.6.2, §10.2.1; etcd-io/raft, raft.go.
@@ -29,11 +29,12 @@ from microos.raft.quorum import VoteResult, joint_quorum_index, joint_vote_resul
 from microos.settings import RaftSettings
 
 APPEND_BYTES_MAX = 64 * 1024
-"""Bytes of entries per append, kept small so that heartbeats aren't delayed. A larger entry is sent
-alone."""
+"""Maximum entry bytes per append, kept small so that heartbeats aren't delayed. A larger entry is
+sent on its own.
+"""
 
 INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
-"""Bytes of unacknowledged appends per follower. The largest entry must fit."""
+"""Maximum unacknowledged bytes per follower, which must accommodate the largest entry."""
 
 
 class LogReplication:
@@ -62,9 +63,9 @@ class LogReplication:
         self.acknowledge_own()
 
     def set_configuration(self, configuration: Configuration, *, active: bool) -> None:
-        """Start replication to new members of `configuration`.
+        """Start replicating to the new members of `configuration`.
 
-        Removed members stay followers until `forget_removed`, because they must learn of their
+        Removed members remain followers until `forget_removed`, so that they learn of their
         removal.
 
         Args:
@@ -99,9 +100,9 @@ class LogReplication:
     # Sending.
 
     def schedule(self, node_id: NodeId, *, empty: bool) -> None:
-        """Send `node` its missing entries this turn.
+        """Schedule a follower's missing entries to be sent in this turn.
 
-        With `empty`, send an append even if there are none.
+        If `empty` is true, an append is sent even if no entries are missing.
         """
         if node_id != self._id:
             self._scheduled[node_id] = self._scheduled.get(node_id, False) or empty
@@ -149,8 +150,8 @@ class LogReplication:
         if not entries and not empty:
             return None
         if not entries and progress.state is ProgressState.PROBE:
-            # A follower does not answer an append that only brings a commit index, and the leader
-            # needs the answer to a probe.
+            # Followers don't respond to an append that only advances the commit index, and a probe
+            # needs a response.
             commit = Index(0)
         size = sum(map(entry_size, entries))
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
@@ -160,17 +161,17 @@ class LogReplication:
         self, node_id: NodeId, progress: FollowerProgress
     ) -> InstallSnapshot | None:
         mark = self._log.mark
-        # An unresponsive follower would not receive the data.
+        # Don't start a transfer to an unresponsive follower.
         if mark is None or not progress.active:
             return None
         progress.become_snapshot(mark.index)
         self._note(SnapshotStarted(node_id, mark.index))
         return InstallSnapshot(self._term, mark)
 
-    # Answers.
+    # Responses.
 
     def append_answered(self, node_id: NodeId, answer: AppendResponse, commit: Index) -> bool:
-        """Process a follower's answer. Return whether the commit index may increase."""
+        """Process a follower's response, and return whether the commit index may advance."""
         progress = self.progress.get(node_id)
         if progress is None:
             return False
@@ -181,7 +182,7 @@ class LogReplication:
         # A follower cannot have entries that the leader lacks.
         if answer.index > self._log.last_index:
             return False
-        # The answer to a probe starts replication even if it acknowledges nothing new.
+        # A successful probe starts replication even if it acknowledges nothing new.
         is_new = progress.acknowledge(answer.index)
         if not is_new and not (
             progress.state is ProgressState.PROBE and answer.index == progress.match
@@ -210,7 +211,7 @@ class LogReplication:
             self.schedule(node_id, empty=True)
 
     def heartbeat_answered(self, node_id: NodeId) -> None:
-        """Process the answer to a heartbeat."""
+        """Mark the follower as active and resume sending to it."""
         progress = self.progress.get(node_id)
         if progress is None:
             return
@@ -220,14 +221,14 @@ class LogReplication:
             self.schedule(node_id, empty=True)
 
     def unreachable(self, node_id: NodeId) -> None:
-        """Return to probing `node`, because the messages in progress are probably lost."""
+        """Fall back to probing the node, because the messages in flight are probably lost."""
         progress = self.progress.get(node_id)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
             self._note(FollowerProbeStarted(node_id, progress.next))
 
     def snapshot_sent(self, node_id: NodeId, ok: bool) -> None:
-        """Record the end of a snapshot transfer. The next append waits for an answer."""
+        """Record the end of a snapshot transfer, and pause until the follower responds."""
         progress = self.progress.get(node_id)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
@@ -237,22 +238,22 @@ class LogReplication:
         progress.paused = True
         self._note(FollowerProbeStarted(node_id, progress.next))
 
-    # Decisions over all followers.
+    # Quorum decisions.
 
     def acknowledge_own(self) -> None:
-        """Record the durable part of the leader's own log as its acknowledgement."""
+        """Treat the durable part of the leader's own log as acknowledged."""
         own = self.progress.get(self._id)
         if own is not None:
             own.acknowledge(self._log.stable)
 
     def committed(self, configuration: Configuration) -> Index | None:
-        """Return the largest index that a majority has, or None if its term is an earlier one."""
+        """Return the highest index on a majority, or None if it is from an earlier term."""
         match = {node_id: progress.match for node_id, progress in self.progress.items()}
         index = Index(joint_quorum_index(configuration, match))
         return index if self._log.term(index) == self._term else None
 
     def quorum_answered(self, configuration: Configuration) -> bool:
-        """Return whether a majority has answered since the last call, and start a new interval."""
+        """Return whether a quorum has responded since the last call, and reset the flags."""
         votes = {
             node_id: node_id == self._id or self.progress[node_id].active
             for node_id in voters(configuration)
@@ -266,7 +267,7 @@ class LogReplication:
         return progress is not None and progress.match == self._log.last_index
 
     def best_successor(self, configuration: Configuration) -> NodeId | None:
-        """Return the active voter with the longest log, the first by id among equals, or None."""
+        """Return the active voter with the longest log, if any, breaking ties by node ID."""
         successors = [
             (-self.progress[node_id].match, node_id)
             for node_id in voters(configuration)
@@ -286,22 +287,22 @@ class LogReplication:
 def handle_append(
     log: RaftLog, append: AppendRequest, commit: Index
 ) -> tuple[AppendResponse, Index | None]:
-    """Append a leader's entries to a follower's log.
+    """Append the leader's entries to a follower's log.
 
     Args:
-        log: The follower's log. It does not change if the answer is a rejection.
-        append: A message of the follower's current term.
+        log: The follower's log, which is left unchanged if the append is rejected.
+        append: A request from the follower's current term.
         commit: The follower's commit index.
 
     Returns:
-        The answer, and the index from which the log was truncated, or None.
+        The response, and the index at which the log was truncated (None if it wasn't).
 
     Source:
         AppendEntries, receiver implementation (paper, figure 2).
     """
     if append.previous_index < commit:
-        # A late or repeated message. Committed entries are equal on all members, so no
-        # comparison is needed.
+        # A delayed or duplicated message. Committed entries are identical on all members, so there
+        # is nothing to compare.
         return AppendResponse(append.term, commit), None
     if log.term(append.previous_index) == append.previous_term:
         cut = log.merge(append.entries, commit)

@@ -1,17 +1,17 @@
-"""Client sessions: retried commands are applied once, and leases depend on them.
+"""Client sessions, which deduplicate retried commands and underpin leases.
 
-A session is the registration of a client in the log. Its id is derived from the
-position of its opening in the log, so ids are never reused. A session ends in one of
-three ways: by `CloseSession`, by the leader's `ExpireSessions`, or when a new process of the same node has
-proved that the old one has ended. All replicas agree on each end.
+A session registers a client in the log. Its ID is derived from the log position at which it was
+opened, so IDs are never reused. A session ends when the client closes it, when the leader expires
+it, or when a new process on the same node proves that the old one has exited. All replicas agree on
+when that happens.
 
-    session is   sequence is     outcome
-    unknown      any             refused: the command may have been applied before
-    known        <= answered     refused: the client already has the result
-    known        kept            the kept result again, nothing applied
-    known        new             applied; the result is kept until answered
+    session   sequence          outcome
+    unknown   any               rejected: the command may already have been applied
+    known     <= acknowledged   rejected: the client already has the result
+    known     cached            the cached result is returned and nothing is applied
+    known     new               applied; the result is cached until it is acknowledged
 
-This module does not measure time. The leader's clock decides which leases have expired.
+This module doesn't measure time; only the leader's clock decides when a lease expires.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), §6.3.
 """
@@ -31,25 +31,25 @@ from microos.raft.entry import CommandStamp, LogCommand, decode_command
 from microos.raft.machine import CommandRejected, rejected
 
 CLUSTER_VERSION = 1
-"""The newest feature level that this version supports.
+"""The highest cluster version that this release supports.
 
-Raise it with any change that adds a command, a message or a field that older nodes must understand.
-Before a node uses a command or a message of a new level, it calls `kernel.log.require_cluster_version` or
-checks `kernel.log.cluster_version`.
+Increment it with any change that adds a command, message or field that older nodes would have to
+understand. Before using such a feature, a node must require or check the cluster version through
+`kernel.log`.
 """
 
-# Commands of machine 0.
+# System machine commands.
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Opens a session. The only command without exactly-once guarantee."""
+    """Opens a session. This is the only client command without an exactly-once guarantee."""
 
     ttl: float
-    """Lifetime without a keep-alive [s]."""
+    """Seconds that the session survives without a keep-alive."""
     node_id: NodeId
     boot: BootId
     ended: Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)] = ()
-    """Sessions of earlier processes of `node` that have certainly ended. They end at once."""
+    """Sessions of this node's earlier processes, known to have exited, to end immediately."""
 
 
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -59,24 +59,24 @@ class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Ends sessions that sent no keep-alive for longer than their ttl, as the leader decided."""
+    """Ends the sessions whose TTL, as measured by the leader, passed without a keep-alive."""
 
     sessions: tuple[SessionId, ...]
 
 
 class CheckpointSession(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Records the remaining ttl of a silent session for the next leader."""
+    """Records the remaining TTL of a silent session for the next leader."""
 
     session: SessionId
     remaining: float | None
-    """[s]; None if the session has sent a keep-alive again, which restores its full ttl."""
+    """Seconds left, or None if a new keep-alive has restored the full TTL."""
 
 
 class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Raises the feature level of the cluster, because all members support it.
+    """Raises the cluster version once all members support it.
 
-    Commands of that level follow in the log. A member that does not support it ends here, so it
-    never misunderstands one of them.
+    Commands that need the new version can only follow this entry. A member that doesn't support it
+    halts here, so it never misinterprets them.
     """
 
     cluster_version: Annotated[int, msgspec.Meta(ge=1)]
@@ -89,10 +89,10 @@ decode_system_command: Decoder[SystemCommand] = Decoder(SystemCommand)
 
 
 def is_reserved(data: bytes) -> bool:
-    """Return whether only the leader itself may append this encoded command.
+    """Return whether this encoded command may only be proposed by the leader itself.
 
-    `ExpireSessions` and `CheckpointSession` follow from the deadlines that the leader has measured, `RaiseClusterVersion`
-    from the versions of all members.
+    `ExpireSessions` and `CheckpointSession` are based on the leader's deadlines, and
+    `RaiseClusterVersion` on its view of all members' versions.
     """
     try:
         command = decode_command(data)
@@ -106,7 +106,7 @@ def is_reserved(data: bytes) -> bool:
         return False
 
 
-# Their results.
+# Results.
 
 
 class OpenSessionResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -114,13 +114,13 @@ class OpenSessionResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class EndSessionsResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The sessions that this command ended, sorted. Sessions that had ended before are missing."""
+    """The sessions that this command ended, sorted. Those that had already ended are omitted."""
 
     sessions: tuple[SessionId, ...]
 
 
 class CheckpointResult(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Whether the session exists."""
+    """Reports whether the checkpointed session exists."""
 
     known: bool
 
@@ -128,18 +128,18 @@ class CheckpointResult(msgspec.Struct, frozen=True, array_like=True, tag=3):
 SystemResult = CommandRejected | OpenSessionResult | EndSessionsResult | CheckpointResult
 decode_system_result: Decoder[SystemResult] = Decoder(SystemResult)
 
-# Events for the listeners of machine 0 on this node.
+# Events for this node's listeners on the system machine.
 
 
 class SessionInfo(msgspec.Struct, frozen=True, array_like=True):
-    """The properties of one session."""
+    """A session's owner and TTL."""
 
     ttl: float
-    """[s]"""
+    """Seconds that the session survives without a keep-alive."""
     node_id: NodeId
     boot: BootId
     checkpoint: float | None = None
-    """Remaining ttl at the last checkpoint [s]; None for the full ttl."""
+    """Seconds left at the last checkpoint, or None for the full TTL."""
 
 
 class SessionOpened(msgspec.Struct, frozen=True):
@@ -161,7 +161,7 @@ class _SessionState(msgspec.Struct):
     answered: int = 0
     """The client has received the results of all sequence numbers up to this one."""
     kept: dict[int, bytes] = msgspec.field(default_factory=dict)
-    """Results by sequence number, all above `answered`; at most `limits.SESSION_WINDOW`."""
+    """At most `limits.SESSION_WINDOW` results above `acknowledged`, keyed by sequence number."""
 
 
 class SessionSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -174,20 +174,20 @@ class SessionSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SessionTable:
-    """All sessions of the cluster, with the kept results of each."""
+    """All sessions in the cluster, with their cached results."""
 
     def __init__(self) -> None:
         self._sessions: dict[SessionId, _SessionState] = {}
         self._infos: dict[SessionId, SessionInfo] = {}
         self.infos: Mapping[SessionId, SessionInfo] = MappingProxyType(self._infos)
-        """All sessions in the order of their opening, as a live view."""
+        """A live view of all sessions, oldest first."""
 
-    # Exactly once.
+    # Exactly-once semantics.
 
     def admit(self, command: LogCommand) -> bytes | None:
-        """Return the answer to a command that must not be applied, or None if it is new.
+        """Return the response to a command that must not be applied, or None if it is new.
 
-        Cost: O(results newly answered).
+        Cost: O(newly acknowledged results).
         """
         session = SessionId(command.session)
         record = self._sessions.get(session)
@@ -208,7 +208,7 @@ class SessionTable:
         if kept is not None:
             return kept
         if len(record.kept) >= limits.SESSION_WINDOW:
-            # Uncertain instead of overloaded: a later copy of this command may be accepted.
+            # Report this as uncertain, not overloaded, because a later duplicate may be accepted.
             return rejected(
                 "UncertainError",
                 "window",
@@ -218,7 +218,7 @@ class SessionTable:
         return None
 
     def keep(self, command: LogCommand, result: bytes) -> bytes:
-        """Keep the result of an applied command, and return the answer for the client."""
+        """Cache the result of an applied command, and return the response for the client."""
         session = SessionId(command.session)
         record = self._sessions.get(session)
         if record is None:
@@ -236,13 +236,13 @@ class SessionTable:
         return result
 
     def answer(self, session: SessionId, sequence: int) -> bytes | None:
-        """Return the kept result of a command, or None if it is not applied yet."""
+        """Return the cached result of a command, or None if it hasn't been applied yet."""
         record = self._sessions.get(session)
         if record is None:
             return _expired(session)
         return record.kept.get(sequence)
 
-    # Commands of machine 0. Each returns (result, events); ended sessions are in the result.
+    # System machine commands. Each returns (result, events).
 
     def open(
         self, command: OpenSession, stamp: CommandStamp
@@ -278,7 +278,7 @@ class SessionTable:
         return EndSessionsResult(tuple(known)), tuple(self._end(session) for session in known)
 
     def checkpoint(self, command: CheckpointSession) -> tuple[SystemResult, tuple[object, ...]]:
-        """Set or clear the remaining ttl of a session."""
+        """Set or clear a session's remaining TTL."""
         info = self._infos.get(command.session)
         if info is None:
             return CheckpointResult(False), ()
@@ -306,10 +306,10 @@ class SessionTable:
         )
 
     def restore(self, frozen: tuple[SessionSnapshot, ...]) -> None:
-        """Replace all sessions by those of a snapshot.
+        """Replace all sessions with those from a snapshot.
 
         Raises:
-            RemoteProtocolError: The sessions are not in the order of their opening.
+            RemoteProtocolError: If the sessions aren't in ascending order.
         """
         order = [session.session for session in frozen]
         if order != sorted(set(order)):
@@ -321,7 +321,7 @@ class SessionTable:
             self._sessions[session.session] = _SessionState(session.answered, dict(session.kept))
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(sessions and kept results)."""
+        """Assert all invariants. Cost: O(sessions and cached results)."""
         assert len(self._sessions) <= limits.SESSIONS_MAX
         assert list(self._sessions) == list(self._infos) == sorted(self._sessions)
         for record in self._sessions.values():

@@ -86,10 +86,10 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
 IDLE = {
     # Probes and the periodic exchange of member tables.
     "gossip.Ping",
-    "gossip.Ack",
+    "gossip.PingAck",
     "gossip",
-    "raft.Heartbeat",
-    "raft.HeartbeatAnswer",
+    "raft.HeartbeatRequest",
+    "raft.HeartbeatResponse",
     # Anti-entropy of the store.
     "rpc",
     # Keep-alives of links, and of the session that the write has opened.
@@ -117,8 +117,8 @@ def test_idle_cluster_sends_only_periodic_traffic() -> None:
         assert set(kinds) <= IDLE, set(kinds) - IDLE
         raft, bounds = cluster.settings.raft, cluster.bounds
         rounds = duration / raft.heartbeat_interval
-        assert kinds["raft.Heartbeat"] <= (nodes - 1) * (rounds + duration)
-        assert kinds["raft.HeartbeatAnswer"] <= (nodes - 1) * (rounds + duration)
+        assert kinds["raft.HeartbeatRequest"] <= (nodes - 1) * (rounds + duration)
+        assert kinds["raft.HeartbeatResponse"] <= (nodes - 1) * (rounds + duration)
         assert kinds["gossip.Ping"] <= nodes * (duration / bounds.T) * 1.1
         assert kinds["gossip"] <= 2 * nodes
         # The session sends a keep-alive every third of its time to live, and gets an answer.

@@ -294,7 +294,7 @@ def test_a_broken_path_between_two_nodes_kills_neither() -> None:
     cluster = run_cluster(scenario, 5, services=orders)
     # Without indirect probes, both would be suspected, and refute it in time.
     names = {type(note.what).__name__ for note in cluster.notes}
-    assert not names & {"Died", "Suspected"}, names
+    assert not names & {"MemberDied", "MemberSuspected"}, names
 
 
 def test_other_nodes_use_the_advertised_address() -> None:

@@ -320,7 +320,7 @@ def test_keys_can_be_rotated_in_a_running_cluster() -> None:
         assert all(node.statistics().members_alive == 4 for node in cluster.nodes[:4])
         assert cluster[4].statistics().members_alive == 1
         assert [type(n.what).__name__ for n in cluster.notes if n.source == "gossip"].count(
-            "Suspected"
+            "MemberSuspected"
         ) == 0
 
     run_cluster(scenario, 5, seed=12, first=3, settings=sealed(A))

@@ -89,7 +89,7 @@ CANARIES = (
         text="        await self._file.write([batch], self._offset, sync=True)\n",
         replacement="        await self._file.write([batch], self._offset)\n",
         scenario="swarm",
-        dies=("exception n?.DamagedError", "safety raft.entry_lost", "safety raft.vote_*"),
+        dies=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
         seeds=first(0, 20),
     ),
     Canary(
@@ -104,7 +104,7 @@ CANARIES = (
             "            await self._file.sync()\n"
         ),
         scenario="worn",
-        dies=("exception n?.DamagedError", "safety raft.entry_lost", "safety raft.vote_*"),
+        dies=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
         seeds=first(2, 20),
     ),
     Canary(
@@ -179,7 +179,7 @@ CANARIES = (
         name="reads-without-a-round",
         breaks="A leader answers reads without confirming its leadership.",
         module="microos.raft.reads",
-        text="reached = joint_reached(configuration, self._echoed)",
+        text="reached = joint_quorum_index(configuration, self._echoed)",
         replacement="reached = self.round",
         scenario="slumber",
         dies=("linearizability real_time",),

@@ -64,13 +64,13 @@ BODIES: Sequence[Any] = (
 NO_PROMISES: dict[str, Callable[[], Any]] = {
     "commit": lambda: Index(0),
     "commit_term": lambda: Term(0),
-    "Vote.last_index": lambda: Index(0),
-    "Vote.last_term": lambda: Term(0),
-    "VoteAnswer.granted": lambda: False,
-    "AppendAnswer.reject": lambda: True,
-    "Append.previous_index": lambda: Index(0),
-    "Append.previous_term": lambda: Term(0),
-    "Append.entries": lambda: (),
+    "VoteRequest.last_index": lambda: Index(0),
+    "VoteRequest.last_term": lambda: Term(0),
+    "VoteResponse.granted": lambda: False,
+    "AppendResponse.reject": lambda: True,
+    "AppendRequest.previous_index": lambda: Index(0),
+    "AppendRequest.previous_term": lambda: Term(0),
+    "AppendRequest.entries": lambda: (),
     "round": lambda: 0,
     "renewed": lambda: (),
     "ended": lambda: (),
@@ -119,7 +119,7 @@ class FaultyMember:
             "id": lambda: UNKNOWN_ID + rng.randrange(8),
             "Call.endpoint": lambda: rng.choice([STORE, "nonsense"]),
             "Call.body": self._body,
-            "Propose.data": lambda: (self._command(),),
+            "ProposeRequest.data": lambda: (self._command(),),
         }
         self._nonsense = self._about_store = Nonsense(rng, self._numbers, fields)
         if core is not None:

@@ -24,7 +24,7 @@ class Captured(msgspec.Struct, frozen=True):
 
 
 def kinds_in(kind: str, data: bytes) -> Iterator[str]:
-    """Yield the kinds of message in a datagram or segment: `gossip.Ping`, `raft.Append`, …
+    """Yield the kinds of message in a datagram or segment: `gossip.Ping`, `raft.AppendRequest`, …
 
     The kind is `part` for a segment that begins in the middle of a frame, and for encrypted data.
     """
