@@ -1,1 +1,1 @@
-"""Cluster membership by gossip (SWIM with Lifeguard), as a pure state machine."""
+"""A sans-I/O core for gossip-based cluster membership (SWIM with Lifeguard)."""

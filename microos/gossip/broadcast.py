@@ -1,14 +1,14 @@
-"""The queue of updates to piggyback on packets.
+"""The transmit-limited queue of updates to piggyback on packets.
 
-Each node sends an update a fixed number of times, then drops it from the queue.
-With 3·ceil(log2(n + 1)) sends per node, an update reaches all members in 99.9 % of runs,
-even at 20 % packet loss. Anti-entropy by digest repairs the rest.
+Each node retransmits an update a fixed number of times and then drops it. With 3·ceil(log2(n + 1))
+transmissions per node, an update reaches every member in 99.9% of runs even at 20% packet loss.
+Digest-based anti-entropy repairs the rest.
 
-    tier (sends so far)   0: [big … small]  1: [big … small]  …
-                          └── the largest that still fits, fewest sends first ──▶ packet
+    tier (transmissions)  0: [big … small]  1: [big … small]  …
+                          └── lowest tier first, largest item that still fits ──▶ packet
 
-The queue holds at most one item per subject, because a newer update replaces the older
-one. So its size is bounded by the size of the member table. Items are never split.
+A newer update replaces the queued one about the same subject, so the size of the queue is bounded
+by that of the member table. Items are never split across packets.
 
 Source: SWIM §4.1; memberlist, queue.go.
 """
@@ -21,20 +21,20 @@ from collections.abc import Sequence
 from microos._base import limits
 
 Subject = tuple[str, ...]
-"""The subject of an item: ("member", node) or ("state", node, kind)."""
+"""What an item is about: ("member", node_id) or ("state", node_id, kind)."""
 
 MESSAGES_MAX = limits.DATAGRAM_MESSAGES
 HEADER_SIZE = 3
-"""Bytes of a packet's MessagePack array header, for up to 65,535 items."""
+"""Size in bytes of a packet's MessagePack array header, for up to 65,535 items."""
 
 
 def retransmit_limit(count: int, factor: int = 3) -> int:
-    """Return how many times each node sends an item in a cluster of `count` members."""
+    """Return how many times each node transmits an item in a cluster of `count` members."""
     return factor * count.bit_length()
 
 
 def pack(parts: Sequence[bytes]) -> bytes:
-    """Return one MessagePack array of already encoded parts."""
+    """Join messages that are already encoded into one MessagePack array."""
     count = len(parts)
     assert 0 < count <= MESSAGES_MAX
     header = bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
@@ -42,27 +42,27 @@ def pack(parts: Sequence[bytes]) -> bytes:
 
 
 class BroadcastQueue:
-    """Updates still to be sent; those with the fewest sends come first."""
+    """Pending broadcasts, least transmitted first."""
 
     def __init__(self) -> None:
         self._items: dict[Subject, tuple[int, int, int, Subject]] = {}
         self._order: list[tuple[int, int, int, Subject]] = []
-        """(sends so far, -size, -number, subject), sorted."""
+        """Sorted (transmissions, -size, -number, subject) tuples."""
         self._data: dict[Subject, bytes] = {}
         self._number = 0
         self.size = 0
-        """Bytes of all items."""
+        """Total size of the queued items, in bytes."""
 
     def __len__(self) -> int:
         return len(self._order)
 
     @property
     def has_fresh(self) -> bool:
-        """Whether the queue holds an item that was never sent."""
+        """Whether the queue holds an item that has never been sent."""
         return bool(self._order) and self._order[0][0] == 0
 
     def put(self, subject: Subject, data: bytes) -> None:
-        """Queue an encoded message. It replaces the queued message about `subject`, if any."""
+        """Queue an encoded message, replacing any earlier one about `subject`."""
         self.discard(subject)
         self._number += 1
         item = (0, -len(data), -self._number, subject)
@@ -86,19 +86,19 @@ class BroadcastQueue:
         self.size = 0
 
     def fill(self, room: int, *, count: int, limit: int, copies: int = 1) -> list[bytes]:
-        """Return items that fit into `room` bytes together, and count them as sent.
+        """Return items that together fit in `room` bytes, and count them as transmitted.
 
         Args:
             room: Bytes left in the packet.
             count: Maximum number of items.
-            limit: Number of sends after which an item leaves the queue.
-            copies: Number of members that receive this packet.
+            limit: Number of transmissions after which an item is dropped from the queue.
+            copies: Number of members that this packet is sent to.
         """
         indexes: list[int] = []
         index = 0
         while index < len(self._order) and len(indexes) < count:
             sends = self._order[index][0]
-            # Items of a tier are ordered by descending size, so the first that fits is the largest.
+            # Each tier is sorted by descending size, so the first item that fits is the largest.
             index = bisect_left(self._order, (sends, -room), index)
             if index == len(self._order) or self._order[index][0] != sends:
                 continue

@@ -1,21 +1,21 @@
-"""Cluster membership: SWIM with Lifeguard, as a pure core.
+"""Cluster membership: SWIM with Lifeguard as a sans-I/O core.
 
-Probes detect failures, gossip spreads updates, and anti-entropy repairs differences. The
-core's inputs are messages, results of the driver, and the time. Its outputs are effects:
+Probes detect failures, gossip disseminates updates, and anti-entropy repairs what gossip missed.
+Messages, driver results and the time go in, and effects come out:
 
     datagrams ─┐                            ┌─▶ persist    the member file, first
-    links     ─┼▶ receive ┐        ┌ take ──┼─▶ datagrams  Ping, Ack, updates
-    dials     ─┘          ├ table ─┤        ├─▶ streams    exchanges, records
-    clock ──────▶ wake ───┘        └        ├─▶ dials      join, probe, evidence
-                                            └─▶ notes
+    links     ─┼▶ receive ┐        ┌ take ──┼─▶ datagrams  pings, acks, updates
+    dials     ─┘          ├ table ─┘        ├─▶ streams    push/pull, records
+    clock ──────▶ wake ───┘                 ├─▶ dials      join, probe, evidence
+                                            └─▶ diagnostic events
 
-The course of an accusation:
+An accusation proceeds as follows:
 
-    probe fails ─▶ Suspect ─▶ six verifiers probe at once ─▶ confirmations ─▶ Dead
-                      └─▶ the suspect is informed first and refutes: Alive(i + 1)
+    probe fails ─▶ suspect ─▶ six verifiers probe in parallel ─▶ confirmations ─▶ dead
+                      └─▶ the suspect is notified first and refutes: alive(i + 1)
 
-After a stall, a node discards its pending probes, because their timeouts measured its own
-delay. It accuses no member until it has read the packets that waited in its socket.
+After a stall, a node discards its pending probes, because their timeouts only measured its own
+delay. It accuses no one until it has drained the packets that queued up in its socket.
 
 Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard"
 (arXiv:1707.00788); hashicorp/memberlist and serf; ringpop's heal by reincarnation.
@@ -71,14 +71,14 @@ from microos.gossip.updates import UpdateHandler
 from microos.settings import GossipSettings
 
 NOTICE_INTERVAL = 1.0
-"""Minimum interval between notices to a member that is listed as dead but sends messages [s]."""
+"""Minimum seconds between `DeadNotice`s to a member that is listed as dead but still sending."""
 
 STALL_RATIO = 0.5
-"""A node that wakes up more than this × T late was stalled, and discards its pending probes."""
+"""A node that wakes later than this fraction of T was stalled, and discards its pending probes."""
 
 
 class Gossip:
-    """The membership core of one node."""
+    """One node's membership state machine."""
 
     def __init__(
         self,
@@ -91,18 +91,19 @@ class Gossip:
         remembered: MemberFile | None = None,
         prover: AnnouncementSigner | None = None,
     ) -> None:
-        """
+        """Start as the only known member.
+
         Args:
-            me: This node; its record is empty until `announce`.
-            settings: Timing and sizes.
-            random: The only source of randomness.
-            now: The time [s].
-            wall_ms: Milliseconds since 1970. The first incarnation is at least this.
-            remembered: The contents of the member file.
-            prover: Signs and checks the announcements of members. None: anyone can invent them.
+            me: This node. Its record is empty until you call `announce`.
+            settings: Timeouts, intervals and size limits.
+            random: The core's only source of randomness.
+            now: The node's clock, in seconds.
+            wall_ms: Unix time in milliseconds, a lower bound for the first incarnation.
+            remembered: The contents of the member file, if there is one.
+            signer: Signs and verifies members' announcements. Without one, anyone can forge them.
 
         Raises:
-            LimitError: Name or labels are too long.
+            LimitError: If the name or the labels are too long.
         """
         _validate_local_member(me)
         state = GossipState(
@@ -154,10 +155,10 @@ class Gossip:
         }
         self._start(now)
 
-    # The interface of every core: receive, wake, deadline, take.
+    # The interface shared by all cores: receive, wake, deadline and take.
 
     def receive(self, message: Message, sender: GossipSender | None, now: float) -> None:
-        """Handle a message, or a result of the driver. A result needs no sender."""
+        """Handle a peer's message, or a driver result, for which `sender` may be None."""
         if isinstance(message, DialCompleted):
             self._detect_stall(now)
             self._on_dialled(message, now)
@@ -180,7 +181,7 @@ class Gossip:
     def receive_batch(
         self, messages: Iterable[DatagramMessage], sender: GossipSender, now: float
     ) -> None:
-        """Handle the messages of one datagram. Probe messages are handled first."""
+        """Handle the messages of one datagram, starting with those that belong to probes."""
         if sender.boot == self._state.me.boot:
             return
         self._detect_stall(now)
@@ -218,7 +219,7 @@ class Gossip:
 
     @property
     def deadline(self) -> float:
-        """When `wake` is next due [s]."""
+        """When to call `wake` next."""
         return self._state.timers.deadline
 
     def take(self) -> GossipEffects:
@@ -227,28 +228,28 @@ class Gossip:
 
     @property
     def score(self) -> int:
-        """The health score of this node. 0 is healthy; a higher score means unreliable timing."""
+        """This node's local health score: 0 is healthy, and higher means less reliable timing."""
         return self._state.awareness.effective_score(self._state.now)
 
     @property
     def misses_records(self) -> bool:
-        """Whether a record of a member is still being transferred."""
+        """Whether any member's record is still being fetched."""
         return self._pulls.is_busy
 
     @property
     def queued(self) -> int:
-        """Number of queued updates. It is bounded, because a newer update replaces the older."""
+        """The number of queued broadcasts, which is bounded by the size of the member table."""
         return len(self._state.queue)
 
-    # Requests of the node. Their outcomes are notes.
+    # Requests from the node. Their outcomes are reported as diagnostic events.
 
     def join(
         self, addresses: Sequence[Address], now: float, removed: Sequence[Address] = ()
     ) -> None:
-        """Join the cluster through the seeds at `addresses`; after a leave, join again.
+        """Join the cluster through the seeds at `addresses`, or rejoin it after leaving.
 
-        The node never stops trying seeds at which it knows no living member, except those at
-        `removed`.
+        A seed is retried indefinitely while no live member is known at its address. Seeds in
+        `removed` are no longer tried.
         """
         if self._state.has_left:
             self._leaving.cancel()
@@ -258,7 +259,7 @@ class Gossip:
         self._rejoiner.join(addresses, now)
 
     def leave(self, now: float) -> None:
-        """Announce that this node leaves. The note `LeaveDone` reports the end of the leave."""
+        """Announce that this node is leaving. A `LeaveCompleted` event follows when it is done."""
         state = self._state
         if state.has_left:
             return
@@ -268,15 +269,15 @@ class Gossip:
         state.table.move(state.me, state.me.incarnation + 1, MemberState.LEFT, now)
         state.reserve_incarnations()
         state.spread(("member", state.me.node_id), state.own_announcement(), now)
-        # A node that only restarts may find no seed any more.
+        # Save the members, because the seeds may be gone by the time this node restarts.
         state.save()
         self._leaving.begin(now)
 
     def announce(self, record: bytes, now: float) -> None:
-        """Replace this node's record on all members.
+        """Replace this node's record and disseminate it to all members.
 
         Raises:
-            LimitError: `record` is longer than `limits.RECORD_MAX`.
+            LimitError: If `record` is longer than `limits.RECORD_MAX`.
         """
         if len(record) > limits.RECORD_MAX:
             raise LimitError(
@@ -295,16 +296,15 @@ class Gossip:
             self._state.raise_incarnation(self._state.me.incarnation + 1, now)
 
     def supersede(self, incarnation: int, now: float) -> None:
-        """Move above an incarnation that an earlier process of this node has used."""
+        """Advance past an incarnation that an earlier process of this node used."""
         if not self._state.has_left and self._state.me.incarnation <= incarnation < 1 << 62:
             self._state.raise_incarnation(incarnation + 1, now)
 
     def set_state(self, kind: int, body: bytes, now: float) -> None:
-        """Replace this node's user state of `kind` on all members.
+        """Replace this node's user state of the given kind and disseminate it to all members.
 
         Raises:
-            LimitError: `kind` is not within 0..63 or `body` is longer than
-                `limits.USER_STATE_MAX`.
+            LimitError: If `kind` is outside 0..63 or `body` is longer than `limits.USER_STATE_MAX`.
         """
         if not 0 <= kind < STATE_KINDS:
             raise LimitError(
@@ -326,16 +326,16 @@ class Gossip:
         self._state.spread(("state", self._state.me.node_id, str(kind)), update, now)
 
     def set_cluster(self, hash: int, now: float) -> None:
-        """Set the 32-bit hash of the cluster's id; 0 if the id is not known yet."""
+        """Set the 32-bit hash of the cluster ID, or 0 if the ID isn't known yet."""
         assert 0 <= hash < 1 << 32
         self._state.cluster, self._state.cluster_from = hash, None
         self._state.foreign.clear()
 
     def forget(self, node_id: NodeId, now: float) -> None:
-        """Mark `node` as left on all members. A live member refutes it.
+        """Mark a member as left throughout the cluster. If it is alive, it will refute this.
 
         Raises:
-            RejectedError: `node` is this node or unknown.
+            RejectedError: If `node_id` is unknown or refers to this node.
         """
         entry = self._state.table.entries.get(node_id)
         if entry is None or entry is self._state.me:
@@ -348,19 +348,19 @@ class Gossip:
         )
 
     def members(self) -> tuple[GossipMember, ...]:
-        """Return all known members, including this node, in the order of their ids.
+        """Return all known members, including this node, sorted by node ID.
 
-        The result is the same object until a member changes.
+        The same tuple is returned until a member changes.
         """
         return self._state.table.members()
 
     def last_heard(self) -> dict[NodeId, float]:
-        """Return when this node last heard from each other member [s]. Cost: O(n)."""
+        """Return when this node last heard from each of the other members. Cost: O(n)."""
         me = self._state.me
         return {e.node_id: e.heard_at for e in self._state.table.entries.values() if e is not me}
 
     def seeds_missing(self) -> dict[Address, JoinOutcome]:
-        """Return the seeds at which no living member is known, each with its last answer."""
+        """Return the seeds at which no live member is known, with each one's last join outcome."""
         state = self._state
         return {
             address: state.answers.get(address, NO_RESPONSE)
@@ -404,7 +404,7 @@ class Gossip:
             if entry.boot == boot:
                 self._prober.responded(entry, streamed=True)
             elif entry.node_id == node:
-                # The member runs as a new process. Accusations of the old one no longer apply.
+                # The member has restarted, so evidence against its old process no longer applies.
                 self._prober.drop_evidence(entry.node_id)
                 joining = True
             else:
@@ -433,7 +433,7 @@ class Gossip:
                 notice = DeadNotice(entry.incarnation, int(entry.state))
                 self._state.out.send(sender.address, notice)
         elif digest is not None and not self._state.has_left:
-            # Compare only now, after the updates of the same datagram have been applied.
+            # Compare digests last, after the updates in the same datagram have been applied.
             state = self._state
             quiet = len(state.queue) == 0 and now >= state.settle_until
             if state.repairs.compare(state.table.digest.total, digest, now, quiet=quiet):
@@ -455,8 +455,8 @@ class Gossip:
         if not self._state.has_left:
             self._prober.begin(now, at_once=True)
         self._state.settle_until = now + interval
-        # An Ack of a Ping sent after the stall ends the settling early. It is queued in the
-        # socket behind all packets that arrived during the stall.
+        # An ack for a ping sent after the stall ends the settling period early, because it is
+        # queued in the socket behind everything that arrived during the stall.
         self._state.settle_seq = self._state.seq
         self._state.out.note(diagnostics.GossipStalled(gap))
 

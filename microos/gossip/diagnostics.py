@@ -1,4 +1,4 @@
-"""Observations of the gossip core, for the log, metrics, dashboard, simulator and tests."""
+"""Diagnostic events emitted by the gossip core, for logs, metrics, the console and tests."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ from microos.gossip.members import MemberState
 
 
 class MemberJoined(msgspec.Struct, frozen=True, gc=False):
-    """An unknown member, or one that had left, is alive."""
+    """A new member has joined, or one that had left has rejoined."""
 
     _logged_as = ("info", "joined")
 
@@ -17,13 +17,13 @@ class MemberJoined(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberUpdated(msgspec.Struct, frozen=True, gc=False):
-    """A member changed its labels or name, or a newer record of it has arrived here."""
+    """A member changed its name or labels, or a newer record for it has arrived."""
 
     node_id: NodeId
 
 
 class MemberMoved(msgspec.Struct, frozen=True, gc=False):
-    """A member listens at a new address."""
+    """A member's address has changed."""
 
     _logged_as = ("info", "moved")
 
@@ -33,7 +33,7 @@ class MemberMoved(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberRestarted(msgspec.Struct, frozen=True, gc=False):
-    """A member runs as a new process, so the old process is gone."""
+    """A member has restarted, which implies that its old process has exited."""
 
     _logged_as = ("info", "restarted")
 
@@ -54,7 +54,7 @@ class MemberSuspected(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberRefuted(msgspec.Struct, frozen=True, gc=False):
-    """A member that was suspect or dead has refuted it."""
+    """A member that was suspected or declared dead has refuted the accusation."""
 
     _logged_as = ("info", "refuted")
 
@@ -63,18 +63,18 @@ class MemberRefuted(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberDied(msgspec.Struct, frozen=True, gc=False):
-    """A member is dead. Noted once per death, never for a member that left."""
+    """A member was declared dead. Emitted once per death, and never for a graceful leave."""
 
     _logged_as = ("warning", "died")
 
     node_id: NodeId
     boot: BootId
     refused: bool
-    """Whether refused connections proved the death, instead of a timeout."""
+    """Whether the evidence was refused connections rather than a timeout."""
 
 
 class MemberLeft(msgspec.Struct, frozen=True, gc=False):
-    """A member has left, or an operator asked to forget it."""
+    """A member has left, or an operator has removed it."""
 
     _logged_as = ("info", "left")
 
@@ -98,13 +98,13 @@ class SelfAccused(msgspec.Struct, frozen=True, gc=False):
 
 
 class LeaveCompleted(msgspec.Struct, frozen=True, gc=False):
-    """The leave is acknowledged by enough members, or timed out. Links may close now."""
+    """Enough members have acknowledged our departure, or it timed out. Links may now close."""
 
     acknowledged: int
 
 
 class NameConflict(msgspec.Struct, frozen=True, gc=False):
-    """Two living members have the same name."""
+    """Two live members have the same name."""
 
     _logged_as = ("warning", "name_conflict")
 
@@ -113,21 +113,21 @@ class NameConflict(msgspec.Struct, frozen=True, gc=False):
 
 
 class IdentityConflict(msgspec.Struct, frozen=True, gc=False):
-    """Another live process uses this node's id, probably from a copied data directory."""
+    """Another live process is using this node's ID, probably from a copied data directory."""
 
     boot: BootId
     address: Address
 
 
 class ClusterMismatch(msgspec.Struct, frozen=True, gc=False):
-    """A node of another cluster sent a message. Its data is ignored. Noted once per process."""
+    """A node from another cluster sent us data, which is ignored. Emitted once per process."""
 
     boot: BootId
     theirs: int
 
 
 class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
-    """A member answers on streams but not to datagrams. Noted once until it answers a datagram."""
+    """A member responds over TCP but not UDP. Emitted once until UDP works again."""
 
     _logged_as = ("warning", "udp_blocked")
 
@@ -135,33 +135,33 @@ class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
 
 
 class GossipStalled(msgspec.Struct, frozen=True, gc=False):
-    """This node did not run for a while. Timeouts in that time do not count against others."""
+    """This node was stalled. Timeouts during the stall aren't held against other members."""
 
     _logged_as = ("warning", "stalled")
 
     gap: float
-    """Length of the stall [s]."""
+    """Length of the stall, in seconds."""
 
 
 class DigestRepaired(msgspec.Struct, frozen=True, gc=False):
-    """An exchange with another member changed `count` records of this node's table."""
+    """Anti-entropy changed `count` records in this node's table."""
 
     count: int
 
 
 class JoinRejected(msgspec.Struct, frozen=True, gc=False):
-    """A node refuses to let this one join. Noted once per address, until the answer changes."""
+    """A peer rejected our join request. Emitted once per address until the outcome changes."""
 
     _logged_as = ("warning", "refused")
 
     reason: str
-    """`name`, `other_cluster`, or the reason of a `rejected:` dial (see `Dialled`)."""
+    """`name`, `other_cluster`, or the reason for a `rejected:` dial (see `DialCompleted`)."""
     by: NodeId | None
     address: Address
 
 
 class GossipDropped(msgspec.Struct, frozen=True, gc=False):
-    """A well-formed input was ignored, because its content is not acceptable."""
+    """A well-formed message was ignored because its content is unacceptable."""
 
     kind: str
 

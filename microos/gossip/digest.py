@@ -1,16 +1,16 @@
-"""Anti-entropy: an 8-byte digest of the member table, and when a difference is repaired.
+"""Anti-entropy: an 8-byte digest of the member table, and when to repair a mismatch.
 
-The digest is the XOR of one hash per member. So a change costs O(1) and the order of
-members does not matter. Every Ping and Ack carries it. If the digests of two nodes keep
-differing, the nodes compare sixteen buckets over their link. The bucket of a member is the
-low four bits of xxh64 of its node id. Then the nodes exchange the records of the buckets
-that differ:
+The digest is the XOR of one hash per member, so it is independent of order and can be updated in
+O(1). Every ping and ack carries it. If two nodes' digests keep differing, they compare sixteen
+bucket digests over their link and then exchange the records in the buckets that differ. A member's
+bucket is the low four bits of the xxh64 of its node ID.
 
-    digest ≠, twice ──▶ Buckets ──▶ BucketRecords ──▶ BucketRecords back
+    digests differ twice ──▶ BucketDigests ──▶ BucketRecords ──▶ BucketRecords in return
 
-A single mismatch starts no repair, because updates are in flight most of the time.
+A single mismatch doesn't trigger a repair, because it usually just means that an update is in
+flight.
 
-Source: anti-entropy by hash trees (Dynamo, SOSP 2007, §4.7), reduced to one level.
+Source: Merkle tree anti-entropy (Dynamo, SOSP 2007, §4.7), reduced to one level.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from microos._base.types import NodeId
 
 BUCKETS = 16
 REPAIRED_QUIET = 30.0
-"""After a repair, the same pair of digests starts no other repair for this time [s]."""
+"""Seconds after a repair during which the same pair of digests doesn't trigger another."""
 
 PAIRS_MAX = 64
 SERVED_MAX = 8
-"""Maximum number of repairs that other nodes may start with this node per interval."""
+"""Maximum number of peer-initiated repairs that this node serves per interval."""
 
 
 def member_hash(value: Any) -> int:
-    """Return xxh64 of the MessagePack of `value`. The result is never 0 ("not in the digest")."""
+    """Return the xxh64 of the encoded value. It is never 0, which means "not in the digest"."""
     return u64(encode(value)) or 1
 
 
@@ -45,7 +45,7 @@ class TableDigest:
         self.buckets = [0] * BUCKETS
 
     def replace(self, node_id: NodeId, old: int, new: int) -> None:
-        """Replace one member's hash `old` by `new`; 0 means none. Cost: O(1)."""
+        """Replace a member's hash `old` with `new`, where 0 means absent. Cost: O(1)."""
         self.total ^= old ^ new
         self.buckets[bucket_of(node_id)] ^= old ^ new
         self.count += (new != 0) - (old != 0)
@@ -57,7 +57,7 @@ def bucket_of(node_id: NodeId) -> int:
 
 
 class RepairScheduler:
-    """Decides when a difference of digests is repaired, and limits the rate of repairs."""
+    """Decides when a digest mismatch warrants a repair, and rate-limits repairs."""
 
     def __init__(self, *, interval: float, tick: float) -> None:
         self._interval = interval
@@ -69,14 +69,13 @@ class RepairScheduler:
         self._served = 0
 
     def compare(self, ours: int, theirs: int, now: float, *, quiet: bool) -> bool:
-        """Compare two digests; return whether to start a repair with that member now.
+        """Compare digests with a peer and return whether to start a repair now.
 
         Args:
             ours: This node's digest.
-            theirs: The other member's digest.
-            now: The time [s].
-            quiet: Whether no update waits to be sent here. If one does, the digests are
-                expected to differ.
+            theirs: The peer's digest.
+            now: The node's clock, in seconds.
+            quiet: Whether our broadcast queue is empty. If it isn't, a mismatch is expected.
         """
         if ours == theirs or not quiet:
             self._differs_since = None
@@ -96,7 +95,7 @@ class RepairScheduler:
         return True
 
     def start(self, now: float) -> bool:
-        """Return whether a repair may start now, and count it. One per interval may start."""
+        """Try to claim this interval's one outgoing repair, and return whether that succeeded."""
         if now - self._started_at < self._interval:
             return False
         self._started_at = now
@@ -104,7 +103,7 @@ class RepairScheduler:
         return True
 
     def serve(self, now: float) -> bool:
-        """Return whether one more repair may be answered in this interval, and count it."""
+        """Count an incoming repair, and return whether it is within this interval's limit."""
         if now - self._served_at >= self._interval:
             self._served_at, self._served = now, 0
         self._served += 1

@@ -1,15 +1,15 @@
-"""Refused connections as evidence: they reveal a killed process within milliseconds.
+"""Refused connections as failure evidence, which detects a killed process within milliseconds.
 
-A link that ends without a goodbye, or a refused dial, suggests that the process is gone
-while its host is up. The node investigates at once, with a Ping and new dials:
+A link that closes without a goodbye, or a refused connection, suggests that the process has died
+while its host is still up. The node investigates immediately with a ping and fresh dials:
 
-    0 ms  Ping + dial ── refused ──▶ 50 ms  dial ── refused ──▶ Suspect(refused)
-                      └─ timed out ▶ 50, 150 ms dial again (a SYN may have been lost)
-                      └─ answered by that process ▶ no accusation
+    0 ms  ping + dial ── refused ──▶ 50 ms  dial ── refused ──▶ suspect (refused)
+                      └─ timed out ▶ redial after 50 and 150 ms (a SYN may have been lost)
+                      └─ accepted by the same process ▶ no accusation
 
-A verifier needs only one refusal, because its accusation is already the second one. To
-nodes behind a firewall that rejects connections, a live process looks dead. Therefore a
-death needs two accusers, and the suspect is informed first so that it can refute.
+A verifier needs only one refused connection, because its accusation is already the second. A
+firewall that rejects connections makes a live process look dead, which is why a death takes two
+accusers, and why the suspect is notified first so that it can refute.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ import msgspec
 from microos._base.types import BootId
 
 SPACING = 0.05
-"""Minimum time between two refusals that count [s]."""
+"""Minimum seconds between two refused connections for both to count."""
 
 RETRIES = (0.05, 0.15)
-"""Delays before the next dial after the first and second timeout [s]."""
+"""Seconds to wait before redialing after the first and second timeout."""
 
 
 class FailureEvidence(msgspec.Struct):
-    """The evidence against one process, while it is investigated."""
+    """The evidence collected against a process that is under investigation."""
 
     boot: BootId
     needed: int
-    """Number of refusals that justify an accusation."""
+    """The number of refused connections that justifies an accusation."""
     opened: float
-    """When the investigation began [s]. After one probe interval a new one may replace it."""
+    """When the investigation started. A new one may replace it after one probe interval."""
     refusals: int = 0
     last: float = float("-inf")
-    """When the last counted refusal arrived [s]."""
+    """When the last counted connection was refused."""
     timeouts: int = 0
 
     def refused(self, now: float) -> bool:
-        """Count a refusal; return whether the evidence is complete."""
-        # The second dial is due exactly SPACING after the first; tolerate rounding.
+        """Count a refused connection, and return whether there is enough evidence to accuse."""
+        # The second dial is due exactly SPACING after the first, so allow for rounding.
         if now - self.last >= SPACING * 0.999:
             self.refusals += 1
             self.last = now
         return self.refusals >= self.needed
 
     def timed_out(self) -> float | None:
-        """Count a timeout; return the delay before the next dial [s], or None to give up."""
+        """Count a timeout, and return the seconds until the next dial, or None to give up."""
         if self.timeouts == len(RETRIES):
             return None
         self.timeouts += 1

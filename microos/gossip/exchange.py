@@ -1,14 +1,14 @@
-"""Exchange of member tables over links: all of it at a join, or the buckets that differ.
+"""State exchange over links: a full push/pull on join, or only the buckets that differ.
 
-A record of a living member is an update like any other. A record of a death is only a
-reason to probe, because the sender itself may have been cut off. If the other table lists
-several of our living members as dead, two sides of a partition are merging. Then the
-accused members are notified first, so that they can refute:
+A record of a live member is applied like any other update, but a record of a death is only a
+reason to probe, because the sender may have been the one that was partitioned. If the peer's table
+lists several of our live members as dead, a partition is healing, and the accused are notified
+first so that they can refute:
 
-    sides meet ──▶ DeadNotice to each accused ──▶ each raises its incarnation
-               └── 1 s ──▶ merge again: members that did not refute are probed
+    sides meet ──▶ DeadNotice to each accused member ──▶ each increments its incarnation
+               └── 1 s ──▶ merge again, probing the members that haven't refuted
 
-Source: memberlist's push-pull; ringpop-go, heal_partition.go.
+Source: memberlist's push/pull; ringpop-go, heal_partition.go.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from microos.gossip.state import GossipState, put_bounded
 from microos.gossip.updates import UpdateHandler
 
 MERGE_DELAY = 1.0
-"""Delay after a partition between notifying accused members and merging the tables [s]."""
+"""Seconds between notifying the accused members and merging tables when a partition heals."""
 
 
 class StateExchange:
-    """Sends and merges tables. Its only state is which accused members were notified."""
+    """Sends and merges member tables, remembering only which accused members it has notified."""
 
     def __init__(self, state: GossipState, prober: Prober, updates: UpdateHandler) -> None:
         self._state = state
         self._prober = prober
         self._updates = updates
         self._notified: dict[NodeId, tuple[int, float]] = {}
-        """Members notified that another table lists them as dead: (incarnation, when)."""
+        """Members notified that a peer lists them as dead, with the incarnation and the time."""
 
     def push_pull(self, node_id: NodeId, *, wants: bool) -> None:
         join = self._state.table.size == 1
@@ -75,8 +75,8 @@ class StateExchange:
             self._state.out.stream(node_id, JoinRejection("other_cluster"))
             return
         if push.cluster and not self._state.cluster:
-            # Until this node knows its own cluster, the first one that it meets counts. Otherwise
-            # it would pass on the members of one cluster to another.
+            # Until we know our own cluster, adopt the first one we meet. Otherwise we could leak
+            # the members of one cluster into another.
             self._state.cluster, self._state.cluster_from = push.cluster, node_id
         if push.join and isinstance(own, AliveUpdate) and own.node_id == node_id:
             holder = self._state.table.with_name(own.name, node_id)
@@ -84,7 +84,7 @@ class StateExchange:
                 address = holder.address
                 self._state.out.stream(node_id, JoinRejection("name", address.host, address.port))
                 if holder is not self._state.me:
-                    # The holder is often the joining node's previous process, now dead.
+                    # The name is often held by the joining node's dead predecessor.
                     self._prober.investigate(holder, 2, now)
                 return
         self._merge(push.records, sender, node_id, now)
@@ -103,7 +103,7 @@ class StateExchange:
         if refuse.reason == "other_cluster" and source is not None:
             entry = self._state.table.entries.get(source)
             if source == node_id or entry is None or entry.state is not MemberState.ALIVE:
-                # The member that named the cluster was faulty, or has ended.
+                # The member from which we adopted the cluster was faulty or has exited.
                 self._state.cluster, self._state.cluster_from = 0, None
 
     def on_buckets(
@@ -152,7 +152,7 @@ class StateExchange:
 
     def _records_of(self, entry: MemberEntry) -> Iterator[Record]:
         address = entry.address
-        # The age is relative to the time of the current timer or message.
+        # Ages are relative to the timer or message that is being handled.
         age = max(0.0, self._state.now - entry.since)
         is_client = CLIENT in entry.labels
         if entry.state is MemberState.DEAD:
@@ -189,7 +189,7 @@ class StateExchange:
     def _merge(
         self, records: Sequence[Record], sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        """Apply records of another table. Deaths that this node does not know are verified."""
+        """Apply the records from a peer's table, verifying any deaths that are news to us."""
         disputed: list[DeadUpdate] = []
         for received in filter(self._updates.is_proven, records):
             record = self._updates.without_leap(received, sender, now)
@@ -212,9 +212,11 @@ class StateExchange:
     def _notify_accused(
         self, disputed: list[DeadUpdate], node_id: NodeId, now: float
     ) -> list[DeadUpdate]:
-        """Notify accused members, if there are several, so that they can refute.
+        """If several members are accused, notify them so that they can refute.
 
-        Return the records to verify now: a single one, or those notified long enough ago.
+        Returns:
+            The records to verify now: a lone accusation, or those whose members have had time to
+            refute.
         """
         due: list[DeadUpdate] = []
         has_notified = False

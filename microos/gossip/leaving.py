@@ -1,6 +1,6 @@
-"""Leaving the cluster: announce it to a few members and wait until they acknowledge it.
+"""Graceful leave: announce the departure to a few members and wait for their acknowledgement.
 
-Each announcement travels with a Ping, so the Ack confirms that it was received.
+Each announcement is piggybacked on a ping, so the ack confirms its receipt.
 """
 
 from __future__ import annotations
@@ -15,25 +15,26 @@ from microos.gossip.prober import Prober
 from microos.gossip.state import GossipState
 
 LEFT_NOTIFIED_MAX = 8
-"""Number of already left members that are informed too; their Acks are not waited for."""
+"""How many members that have already left are notified too, without waiting for their acks."""
 
 
 class GracefulLeave:
-    """The announcement of this node's leave."""
+    """Announces that this node is leaving, and retries until that is acknowledged."""
 
     def __init__(self, state: GossipState, prober: Prober) -> None:
         self._state = state
         self._prober = prober
         self._pings: dict[int, BootId] | None = None
-        """Pings that carried the announcement, by sequence number; None if no leave is running."""
+        """The target of each announcing ping by sequence number, or None unless we are leaving."""
         self._acks: dict[BootId, None] = {}
         self._wanted = 0
         self._until = inf
 
     def begin(self, now: float) -> None:
-        """Announce the leave to up to three living members and to some that have left.
+        """Announce the departure to up to three live members, and to some that have left.
 
-        If all members leave at once, each may still be waiting for the others' leaves.
+        The latter matters when the whole cluster shuts down, because they may still be waiting for
+        our ack.
         """
         peers = self._state.pick(3, lambda entry: entry.state is MemberState.ALIVE)
         self._pings = {}
@@ -51,7 +52,7 @@ class GracefulLeave:
         self._announce(peers, now)
 
     def cancel(self) -> None:
-        """Stop announcing the leave, because the node joins again."""
+        """Stop announcing the departure, because the node is rejoining."""
         self._pings = None
         self._state.timers.cancel(("leave", ""))
 
@@ -81,7 +82,7 @@ class GracefulLeave:
         self._announce(peers, now)
 
     def on_ack(self, seq: int, boot: BootId) -> None:
-        """Count the member's acknowledgement, if its Ping carried the announcement."""
+        """Count an ack if it responds to a ping that carried the announcement."""
         if self._pings is None or self._pings.get(seq) != boot:
             return
         self._acks[boot] = None

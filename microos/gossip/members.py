@@ -1,16 +1,15 @@
-"""The member table, and the rule that decides which update overrides which.
+"""The member table, and the precedence rule for updates.
 
-    the rule   an update is a pair (incarnation, rank), rank alive < suspect < dead < left;
-               the greater pair wins, an equal or smaller one is dropped
+    rule   an update is a pair (incarnation, rank), ranked alive < suspect < dead < left;
+           the greater pair wins, and an equal or smaller one is dropped
 
-A maximum is commutative, associative and idempotent. So the same updates lead to the same
-table, in any order and with any repetition. The data that a member announces about itself
-(address, labels, record) is its *content*. Content has an incarnation of its own, so an
-accusation that arrives before the member's Alive does not discard the content.
+Taking the maximum is commutative, associative and idempotent, so tables converge however updates
+are reordered or duplicated. What a member announces about itself (address, labels and record) is
+its *content*. Content has its own incarnation, so that it isn't discarded when an accusation
+overtakes the member's `AliveUpdate`.
 
-The table also maintains data derived from it: the index by boot id, the digest, and the
-ring of living members in the order of xxh64 of their node ids. Each member monitors its
-two successors in the ring.
+The table also maintains derived data: an index by boot ID, the digest, and a ring of the live
+members ordered by the xxh64 of their node IDs. Each member monitors its two successors in the ring.
 
 Source: Das, Gupta, Motivala, "SWIM" (DSN 2002), §4.2; memberlist, state.go.
 """
@@ -26,32 +25,35 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.digest import TableDigest, member_hash
 
 MEMBERS_MAX = 8192
-"""Maximum number of members and tombstones. Further unknown members are ignored."""
+"""Maximum number of members and tombstones. Beyond it, new members are ignored."""
 
 SAVED_MAX = 2048
-"""Members in the member file. Those known for longest come first."""
+"""Maximum number of members in the member file. The longest-known ones take priority."""
 
 INCARNATION_MAX = 1 << 42
-"""Incarnations begin at the wall time [ms]. Only faulty nodes make them higher than this, which is
-a time in the year 2109."""
+"""Incarnations start at Unix time in milliseconds, so only a faulty node exceeds this value (the
+year 2109).
+"""
 
 VERSION_MAX = 1 << 32
-"""Only faulty nodes make the versions of user states higher."""
+"""Only a faulty node produces user state versions above this value."""
 
 INCREASE_MAX = 1 << 20
-"""Above these maxima, no correct node increases a number by more at a time. A larger increase is a
-leap."""
+"""The most that a correct node adds at a time to a number above these maximums. A larger increase
+is called a leap.
+"""
 
 CLIENT = "client"
-"""The label of members that only use the cluster."""
+"""The label that marks a client node."""
 
 OBSERVER = "observer"
-"""The label of a node that never joins the Raft group (`raft.observer`). Unlike a user state, a
-label arrives with the first news of its member."""
+"""The label that marks a node that never joins the Raft group (`raft.observer`). It is a label
+rather than a user state so that it arrives with the member's first announcement.
+"""
 
 
 class MemberState(IntEnum):
-    """The state of a member. The number is its rank among updates of one incarnation."""
+    """A member's state. The value is its precedence among updates with the same incarnation."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -65,11 +67,11 @@ class LocalMember(msgspec.Struct, frozen=True):
     node_id: NodeId
     boot: BootId
     name: str
-    """A readable name. 1..`limits.NAME_LENGTH` bytes."""
+    """A human-readable name of 1 to `limits.NAME_LENGTH` bytes."""
     address: Address
-    """Where other nodes reach it, by datagram and by stream."""
+    """The address that the node advertises for both UDP and TCP."""
     labels: dict[str, str]
-    """At most `limits.LABEL_LENGTH` bytes encoded."""
+    """At most `limits.LABEL_LENGTH` bytes when encoded."""
 
 
 class GossipMember(msgspec.Struct, frozen=True):
@@ -77,36 +79,36 @@ class GossipMember(msgspec.Struct, frozen=True):
 
     node_id: NodeId
     boot: BootId
-    """0 if this node knows only its death or leave."""
+    """The boot ID, or 0 if we only know that the member died or left."""
     name: str
     address: Address
     state: MemberState
     incarnation: Incarnation
     labels: dict[str, str]
     record: bytes
-    """The newest record held here. While a newer one is being pulled, the previous record."""
+    """The latest complete record, which remains in place while a newer one is being fetched."""
     record_hash: int
-    """xxh64 of `record`; 0 if it is empty."""
+    """The xxh64 of `record`, or 0 if it is empty."""
     states: tuple[tuple[int, bytes], ...]
-    """User states as (kind, body), by kind."""
+    """User states as (kind, body) pairs, sorted by kind."""
     since: float
-    """When it entered `state`, on this node's clock [s]."""
+    """When the member entered `state`, in seconds on this node's clock."""
     score: int
-    """Its own health score, as last received; 0 is healthy."""
+    """The local health score that the member last reported, where 0 is healthy."""
     is_refused: bool = False
-    """Whether it is dead and refused connections proved it."""
+    """Whether the member was declared dead because it refused connections."""
 
     @property
     def is_client(self) -> bool:
-        """Whether it only uses the cluster: it owns no keys and never votes."""
+        """Whether the member is a client node, which owns no keys and never votes."""
         return CLIENT in self.labels
 
 
 def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
-    """Return the members without those that are gone and need no attention.
+    """Filter out the departed members that need no attention.
 
-    These are clients, and members whose name a newer one uses: a process that restarts without
-    its data directory is a new member with the old name.
+    Those are clients, and members whose name has been taken over by a newer one, as happens when a
+    process restarts without its data directory.
     """
     newest: dict[str, GossipMember] = {}
     for member in members:
@@ -122,7 +124,7 @@ def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
 
 
 def _age_key(member: GossipMember) -> tuple[bool, float, NodeId]:
-    """Return a sort key. Among members that share a name, the newest has the greatest key."""
+    """Return a sort key that is greatest for the newest of the members sharing a name."""
     return member.state <= MemberState.SUSPECT, member.since, member.node_id
 
 
@@ -139,13 +141,13 @@ class MemberFile(msgspec.Struct, frozen=True, array_like=True):
     """The contents of the member file, which outlives the process."""
 
     reserved: Incarnation
-    """Upper bound of all incarnations that this node has ever used."""
+    """An upper bound on every incarnation that this node has ever used."""
     members: tuple[SavedMember, ...] = ()
-    """The other members, dead ones included. The node tries to join them if no seed answers."""
+    """The other members, including dead ones, to join through if no seed responds."""
 
 
 class MemberEntry(msgspec.Struct, eq=False):
-    """One member in the table."""
+    """A member's mutable entry in the table."""
 
     node_id: NodeId
     boot: BootId
@@ -156,35 +158,35 @@ class MemberEntry(msgspec.Struct, eq=False):
     state: MemberState
     since: float
     content_incarnation: int
-    """Incarnation that announced name, address, labels and record; -1: none. <= incarnation"""
+    """The incarnation that announced the content, at most `incarnation`, or -1 if none has."""
     announced_hash: int = 0
-    """Hash of the newest announced record; 0: it has none."""
+    """Hash of the latest announced record, or 0 if the member has none."""
     announced_size: int = 0
     body: bytes = b""
     body_hash: int = 0
-    """Hash of `body`. It differs from `announced_hash` while the record is being pulled."""
+    """Hash of `body`, which differs from `announced_hash` while the record is being fetched."""
     proof: bytes = b""
-    """Of its newest announcement."""
+    """The signature of the member's latest announcement."""
     states: dict[int, tuple[int, bytes, bytes]] = msgspec.field(default_factory=dict)
-    """User states: kind to (version, body, proof)."""
+    """User states, mapping each kind to (version, body, signature)."""
     score: int = 0
     is_refused: bool = False
-    """Whether refused connections proved its last death."""
+    """Whether the member was last declared dead because it refused connections."""
     expiring: bool = False
-    """Whether it is a tombstone past half its lifetime, and so no longer in the digest."""
+    """Whether this is a tombstone past half its TTL, and therefore excluded from the digest."""
     notified_at: float = float("-inf")
-    """When this node last sent it a DeadNotice [s]."""
+    """When this node last sent the member a `DeadNotice`."""
     leapt_at: float = float("-inf")
-    """When another node has last increased one of its numbers by a leap [s]."""
+    """When a third party last increased one of the member's numbers by a leap."""
     heard_at: float = float("-inf")
-    """When this node last received a message from it, or else first learned of it [s]."""
+    """When this node last received a message from the member, or else first learned of it."""
     share: int = 0
-    """Its hash in the digest; 0: not in the digest."""
+    """The member's contribution to the digest, or 0 if it is excluded."""
     view: GossipMember | None = None
 
     @property
     def present(self) -> bool:
-        """Whether it is alive or suspect."""
+        """Whether the member is alive or suspect."""
         return self.state <= MemberState.SUSPECT
 
     def overridden_by(self, incarnation: int, state: MemberState) -> bool:
@@ -199,14 +201,14 @@ class GossipTable:
         self.entries: dict[NodeId, MemberEntry] = {}
         self.boots: dict[BootId, MemberEntry] = {}
         self._index: dict[str | Address, dict[NodeId, MemberEntry]] = {}
-        """The members with each name, and those with each address."""
+        """The members indexed by both name and address."""
         self.record_bytes = 0
         """Total size of the records of all members."""
         self.digest = TableDigest()
         self.ring: list[tuple[int, NodeId]] = []
-        """Alive and suspect members by (xxh64 of the node id, node id)."""
+        """The live members as sorted (xxh64 of node ID, node ID) pairs."""
         self.dead = 0
-        """Number of dead members, without those that left."""
+        """The number of dead members, not counting those that left."""
         self._members: tuple[GossipMember, ...] | None = None
 
     @property
@@ -215,7 +217,7 @@ class GossipTable:
         return len(self.ring)
 
     def add(self, entry: MemberEntry) -> None:
-        """Add an unknown member. Cost: O(log n) and one memmove."""
+        """Add a new member. Cost: O(log n) plus one memmove."""
         assert entry.node_id not in self.entries
         self.entries[entry.node_id] = entry
         if entry.boot:
@@ -227,7 +229,7 @@ class GossipTable:
         self.changed(entry)
 
     def move(self, entry: MemberEntry, incarnation: int, state: MemberState, now: float) -> None:
-        """Set a newer incarnation and state of `entry`."""
+        """Advance `entry` to a newer incarnation and state."""
         assert entry.overridden_by(incarnation, state)
         was_present = entry.present
         self.dead -= entry.state is MemberState.DEAD
@@ -243,7 +245,7 @@ class GossipTable:
         self.changed(entry)
 
     def set_boot(self, entry: MemberEntry, boot: BootId) -> None:
-        """Set the boot id of a member's new process. User states of the old process are dropped."""
+        """Set a member's boot ID, dropping the old process's user states if it has changed."""
         if entry.boot != boot:
             if self.boots.get(entry.boot) is entry:
                 del self.boots[entry.boot]
@@ -253,7 +255,7 @@ class GossipTable:
         self.boots[boot] = entry
 
     def identify(self, entry: MemberEntry, name: str, address: Address) -> None:
-        """Set the name and the address of a member."""
+        """Set a member's name and address, and reindex it."""
         self._unindex(entry)
         entry.name, entry.address = name, address
         for key in (name, address):
@@ -267,25 +269,25 @@ class GossipTable:
                 self._index.pop(key, None)
 
     def set_record(self, entry: MemberEntry, body: bytes, hash: int) -> None:
-        """Set the record of a member."""
+        """Set a member's record."""
         self.record_bytes += len(body) - len(entry.body)
         entry.body, entry.body_hash = body, hash
         self.invalidate(entry)
 
     def changed(self, entry: MemberEntry) -> None:
-        """Update digest and snapshot after `entry` has changed."""
+        """Update the digest and invalidate the cached snapshot after `entry` has changed."""
         self.invalidate(entry)
         share = _share(entry)
         self.digest.replace(entry.node_id, entry.share, share)
         entry.share = share
 
     def invalidate(self, entry: MemberEntry) -> None:
-        """Drop the snapshot of `entry` after a change of data that is not in the digest."""
+        """Invalidate the cached snapshot after a change that doesn't affect the digest."""
         entry.view = None
         self._members = None
 
     def remove(self, entry: MemberEntry) -> None:
-        """Remove a dead or left member."""
+        """Remove a member that is dead or has left."""
         assert not entry.present
         self.digest.replace(entry.node_id, entry.share, 0)
         self.dead -= entry.state is MemberState.DEAD
@@ -297,7 +299,7 @@ class GossipTable:
         self._members = None
 
     def members(self) -> tuple[GossipMember, ...]:
-        """Return all members by node id. Cost: O(1) until something changes, then O(n)."""
+        """Return all members sorted by node ID. Cost: O(n) after a change, otherwise O(1)."""
         if self._members is None:
             self._members = tuple(_view(self.entries[node_id]) for node_id in sorted(self.entries))
         return self._members
@@ -312,20 +314,20 @@ class GossipTable:
         return [entry for entry in self._index.get(address, {}).values() if entry.present]
 
     def with_name(self, name: str, other_than: NodeId) -> MemberEntry | None:
-        """Return an alive or suspect member with `name`, except `other_than`."""
+        """Return a live member called `name`, ignoring `other_than`."""
         for entry in self._index.get(name, {}).values():
             if entry.present and entry.node_id != other_than:
                 return entry
         return None
 
     def successors(self, node_id: NodeId, count: int) -> list[NodeId]:
-        """Return the next `count` members after `node` in the ring, or fewer if it is small."""
+        """Return up to `count` members that follow `node_id` in the ring."""
         start = bisect_left(self.ring, _ring_position(node_id))
         count = min(count, len(self.ring) - 1)
         return [self.ring[(start + k) % len(self.ring)][1] for k in range(1, count + 1)]
 
     def predecessors(self, node_id: NodeId, count: int) -> list[NodeId]:
-        """Return the `count` members before `node` in the ring, nearest first."""
+        """Return up to `count` members that precede `node_id` in the ring, nearest first."""
         start = bisect_left(self.ring, _ring_position(node_id))
         count = min(count, len(self.ring) - 1)
         return [self.ring[(start - k) % len(self.ring)][1] for k in range(1, count + 1)]
@@ -360,8 +362,8 @@ def _ring_position(node_id: NodeId) -> tuple[int, NodeId]:
 
 
 def _share(entry: MemberEntry) -> int:
-    # Suspicions are not in the digest, because their timers are local. For dead and left
-    # members, only incarnation and state count. Differences of their content need no repair.
+    # Suspicions are left out of the digest because their timers are local. For tombstones, only the
+    # incarnation and state are hashed, since their content isn't worth repairing.
     if entry.expiring:
         return 0
     if not entry.present:

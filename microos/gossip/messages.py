@@ -1,15 +1,18 @@
-"""Gossip messages: in datagrams, on links, and results that the driver reports to the core.
+"""Gossip messages for datagrams and links, and the results that the driver reports to the core.
 
-A message is a MessagePack array whose first element is its type. A datagram carries an
-array of messages; a frame on a link carries one message. Types:
+A message is a MessagePack array whose first element is its type. A datagram carries an array of
+messages, while a frame on a link carries just one.
 
-    1 Ping        4 PingReq   7 Dead        10 DeadNotice     32 PushPull        36 Record
-    2 Ack         5 Alive     8 Left        11 Digest         33 Buckets         37 StreamPing
-    3 Nack        6 Suspect   9 UserState                     34 BucketRecords   38 StreamAck
-                                                              35 RecordPull      39 Refuse
+    in datagrams                           on links
+    1 Ping          7 DeadUpdate           32 PushPull        36 RecordPart
+    2 PingAck       8 LeftUpdate           33 BucketDigests   37 StreamPing
+    3 PingNack      9 UserState            34 BucketRecords   38 StreamAck
+    4 PingReq      10 DeadNotice           35 RecordPull      39 JoinRejection
+    5 AliveUpdate  11 DigestMessage
+    6 SuspectUpdate
 
-The decoder enforces the bounds of all lengths and numbers. It ignores additional fields at
-the end of a message, so that later versions can add some.
+The decoder enforces bounds on all lengths and numbers. For forward compatibility, it ignores extra
+fields at the end of a message.
 """
 
 from enum import IntEnum
@@ -23,13 +26,13 @@ from microos._base.codec import BatchDecoder, Decoder
 from microos._base.types import Address, BootId, Incarnation, NodeId
 
 PAGE_BYTES = limits.FRAME_SMALL - 4 * limits.KIB
-"""Maximum bytes of records in one message on a link. Larger frames would delay Raft."""
+"""Maximum bytes of records per link message. Larger frames would delay Raft traffic."""
 
 STATE_KINDS = 64
 """Number of kinds of user state per member."""
 
 PAGE_RECORDS = 8192
-"""Maximum number of records in one message. In practice PAGE_BYTES is reached first."""
+"""Maximum number of records per message. In practice, `PAGE_BYTES` is reached first."""
 
 U8 = Annotated[int, Meta(ge=0, le=255)]
 U16 = Annotated[int, Meta(ge=0, le=65_535)]
@@ -38,7 +41,7 @@ U64 = Annotated[int, Meta(ge=0)]
 """MessagePack has no larger integers, so no upper bound is needed."""
 
 Proof = Annotated[bytes, Meta(max_length=64)]
-"""The signature of the member that an announcement is about (`state.Prover`)."""
+"""A member's signature on its own announcement; see `state.AnnouncementSigner`."""
 
 Counter = Annotated[Incarnation, Meta(ge=0, le=2**62)]
 """Far below 2^64, so that a refutation can always use a higher incarnation."""
@@ -49,7 +52,7 @@ Name = Annotated[str, Meta(max_length=limits.NAME_LENGTH)]
 Host = Annotated[str, Meta(max_length=255)]
 Text = Annotated[str, Meta(max_length=255)]
 Age = Annotated[float, Meta(ge=0.0, le=1e9)]
-"""How long ago [s]. The bounds exclude NaN."""
+"""An age in seconds. The bounds also exclude NaN."""
 
 Kind = Annotated[int, Meta(ge=0, lt=STATE_KINDS)]
 Accusers = Annotated[tuple[Node, ...], Meta(max_length=16)]
@@ -66,13 +69,13 @@ class NackReason(IntEnum):
     """Why a probe was not acknowledged."""
 
     SILENCE = 1
-    """A relay received no Ack in the allowed time."""
+    """The relay received no ack in time."""
     NOT_ME = 2
-    """The Ping was meant for another process."""
+    """The ping was meant for a different process."""
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Ask whether the process `target` is alive."""
+    """Asks whether the process `target` is alive."""
 
     seq: U64
     target: Boot
@@ -81,13 +84,13 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     score: U8
     """The sender's health score."""
     cluster: U32
-    """Low bits of the hash of the cluster id; 0: the sender knows none."""
+    """The low bits of the cluster ID's hash, or 0 if the sender doesn't know its cluster yet."""
     digest: U64
     count: U32
 
 
 class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Answer a Ping. A relay forwards the target's Ack as its own."""
+    """Acknowledges a `Ping`. A relay forwards the target's ack as its own."""
 
     seq: U64
     incarnation: Counter
@@ -98,21 +101,21 @@ class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class PingNack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Report that a relayed probe got no answer, or that a Ping reached the wrong process."""
+    """Reports that an indirect probe timed out, or that a `Ping` reached the wrong process."""
 
     seq: U64
     reason: NackReason
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Ask a relay to probe `target`."""
+    """Asks a relay to probe `target` on the sender's behalf."""
 
     seq: U64
     target: Boot
     host: Host
     port: U16
     allowed: U32
-    """How long the sender still waits for the result [ms]."""
+    """How much longer the sender will wait for the result, in milliseconds."""
 
 
 class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -126,10 +129,10 @@ class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
     port: U16
     labels: Annotated[dict[Text, Text], Meta(max_length=64)]
     record_hash: U64
-    """0: it has no record."""
+    """Hash of the member's record, or 0 if it has none."""
     record_size: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]
     brief: Annotated[bytes, Meta(max_length=limits.BRIEF_MAX)]
-    """The record itself if it is small, otherwise empty."""
+    """The record itself if it is small enough to inline, or else empty."""
     proof: Proof = b""
 
     @property
@@ -138,7 +141,7 @@ class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class SuspectUpdate(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Report that `accuser` cannot reach a member."""
+    """Reports that `accuser` can't reach a member."""
 
     node_id: Node
     incarnation: Counter
@@ -147,7 +150,7 @@ class SuspectUpdate(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=Fals
 
 
 class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Declare a suspect dead."""
+    """Declares a suspect dead."""
 
     node_id: Node
     incarnation: Counter
@@ -155,14 +158,14 @@ class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
     evidence: EvidenceKind
     age: Age
     name: Name = ""
-    """Name and address are set in exchanges, so that nodes that never met it can ping it too."""
+    """State exchanges include the name and address, so that any node can ping the member."""
     host: Host = ""
     port: U16 = 0
     is_client: bool = False
 
 
 class LeftUpdate(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Announce that a member has left, or that `by` asks to forget a dead member."""
+    """Announces that a member has left, or that `by` has removed a dead member."""
 
     node_id: Node
     incarnation: Counter
@@ -177,7 +180,7 @@ class LeftUpdate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """A small value that a higher layer attaches to a member.
 
-    The latest version wins. Versions start anew with each process.
+    The highest version wins, and versions restart with each process.
     """
 
     boot: Boot
@@ -188,14 +191,14 @@ class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class DeadNotice(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Inform a member that it is listed as dead or left, so that it can refute."""
+    """Notifies a member that it is listed as dead or left, so that it can refute."""
 
     incarnation: Counter
     state: Annotated[int, Meta(ge=2, le=3)]
 
 
 class DigestMessage(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The digest of the sender's table, sent while the table changes."""
+    """The digest of the sender's table, which accompanies gossip shortly after a change."""
 
     digest: U64
     count: U32
@@ -208,13 +211,13 @@ Records = Annotated[list[Record], Meta(max_length=PAGE_RECORDS)]
 
 
 class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=32):
-    """The sender's whole table, or a page of it. Each page begins with the sender's Alive."""
+    """A page of the sender's full table. Every page starts with the sender's `AliveUpdate`."""
 
     cluster: U32
     join: bool
-    """Whether the sender is not yet a member and asks to join."""
+    """Whether the sender isn't a member yet and is asking to join."""
     wants: bool
-    """Whether the receiver should answer with its own table."""
+    """Whether the receiver should respond with its own table."""
     records: Records
 
 
@@ -226,17 +229,17 @@ class BucketDigests(msgspec.Struct, frozen=True, array_like=True, tag=33):
 
 
 class BucketRecords(msgspec.Struct, frozen=True, array_like=True, tag=34):
-    """The sender's records of the buckets in `mask`, or a page of them."""
+    """A page of the sender's records for the buckets in `mask`."""
 
     cluster: U32
     mask: U16
     wants: bool
-    """Whether the receiver should answer with its records of these buckets."""
+    """Whether the receiver should respond with its own records for these buckets."""
     records: Records
 
 
 class RecordPull(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
-    """Request the record of `node` with this hash, from `offset` on."""
+    """Requests the member record with this hash, starting at `offset`."""
 
     node_id: Node
     hash: U64
@@ -244,7 +247,7 @@ class RecordPull(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False)
 
 
 class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
-    """Part of a record. Size 0: the sender does not have it."""
+    """Part of a member record. A `size` of 0 means that the sender doesn't have it."""
 
     node_id: Node
     hash: U64
@@ -254,28 +257,28 @@ class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False)
 
 
 class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
-    """A probe over the link.
+    """A fallback probe over the link.
 
-    With seq 0 it only opens a link to a monitored member. The loss of that link reveals a
-    crash at once.
+    With a `seq` of 0, it merely opens a link to a monitored member, so that a crash is noticed as
+    soon as the link breaks.
     """
 
     seq: U64
 
 
 class StreamAck(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
-    """Answer a StreamPing."""
+    """Acknowledges a `StreamPing`."""
 
     seq: U64
 
 
 class JoinRejection(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
-    """Refuse a join."""
+    """Rejects a request to join."""
 
     reason: Annotated[str, Meta(max_length=32)]
-    """`name`: another member uses it. `other_cluster`: the clusters were created separately."""
+    """`name` if the name is taken, or `other_cluster` if the clusters were bootstrapped apart."""
     host: Host = ""
-    """With `port`: the address of the member that uses the name."""
+    """Together with `port`, the address of the member that holds the name."""
     port: U16 = 0
 
 
@@ -309,27 +312,27 @@ decode_datagram: BatchDecoder[DatagramMessage] = BatchDecoder(
 decode_link: Decoder[LinkMessage] = Decoder(LinkMessage)
 
 
-# The driver passes the following results to `receive`, like messages.
+# Results, which the driver passes to `receive` just like messages.
 
 
 class DialCompleted(msgspec.Struct, frozen=True):
-    """The result of a dial, including dials that the core did not request."""
+    """The result of a dial, whether or not the core requested it."""
 
     address: Address
     node_id: NodeId | None
-    """The node that answered; None if none did."""
+    """The node that accepted the connection, if any."""
     boot: BootId | None
     outcome: str
-    """`ok`, `refused`, `reset`, `timeout`, `failed`, or `rejected:` and a reason."""
+    """`ok`, `refused`, `reset`, `timeout`, `failed`, or `rejected:` followed by a reason."""
 
 
 class LinkClosed(msgspec.Struct, frozen=True, gc=False):
-    """The last link to a process has ended."""
+    """The last link to a process has closed."""
 
     node_id: NodeId
     boot: BootId
     clean: bool
-    """Whether the other side closed it with a goodbye."""
+    """Whether the peer said goodbye before closing it."""
 
 
 Result = DialCompleted | LinkClosed
@@ -337,9 +340,9 @@ Message = DatagramMessage | LinkMessage | Result
 
 
 class GossipSender(msgspec.Struct, frozen=True):
-    """The sender of a message, as stated by its packet or link."""
+    """The sender of a message, according to its packet header or link."""
 
     boot: BootId
     address: Address
     node_id: NodeId | None = None
-    """Set only for messages on a link, because the link's handshake identifies the node."""
+    """Set only for link messages, where the handshake has identified the node."""

@@ -1,8 +1,8 @@
-"""The core's effects, collected until the driver takes them.
+"""The gossip core's effects, buffered until the driver takes them.
 
-Messages to one address within one step share packets. Free space in a packet carries
-queued updates (piggybacking). A packet, including head and tail, never exceeds
-`datagram_size`. Messages are never split; larger data travels over links.
+Messages sent to the same address in one step are coalesced into packets, and queued updates are
+piggybacked in the remaining space. A packet never exceeds `datagram_size`, including its header and
+trailer. Messages are never fragmented; larger data goes over links.
 """
 
 import msgspec
@@ -17,30 +17,30 @@ from microos.gossip.messages import DatagramMessage, LinkMessage
 
 
 class DialRequest(msgspec.Struct, frozen=True):
-    """A request for a new connection. The driver answers with a `Dialled` for the address."""
+    """A request for a new connection. The driver responds with `DialCompleted`."""
 
     address: Address
     node_id: NodeId | None
     """The node expected at the address, if known."""
     timeout: float
-    """[s]"""
+    """The connect timeout, in seconds."""
 
 
 class GossipEffects(msgspec.Struct, frozen=True):
-    """The actions that the driver performs, in this order."""
+    """The actions that the driver must perform, in field order."""
 
     persist: MemberFile | None
     """The new member file. It must be durable before any other effect is performed."""
     datagrams: tuple[tuple[Address, bytes], ...]
-    """Payloads, without head and tail."""
+    """Destinations and payloads, without the packet header and trailer."""
     streams: tuple[tuple[NodeId, LinkMessage], ...]
-    """Messages for the link to a node. The driver dials the node if there is no link."""
+    """Messages to send over links. The driver dials a node if it has no link to it."""
     dials: tuple[DialRequest, ...]
     notes: tuple[Note, ...]
 
 
 class GossipOutbox:
-    """Collects effects."""
+    """Buffers effects until the driver takes them."""
 
     def __init__(self, datagram_size: int) -> None:
         self.room = datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG - HEADER_SIZE
@@ -53,7 +53,7 @@ class GossipOutbox:
         self.persist: MemberFile | None = None
 
     def send(self, to: Address, message: DatagramMessage) -> None:
-        """Send a message by datagram, together with others to the same address."""
+        """Send a message by UDP, coalesced with others for the same address."""
         if to.host:
             self._messages.setdefault(to, []).append(encode(message))
 
@@ -70,11 +70,11 @@ class GossipOutbox:
         self._dials.append(dial)
 
     def note(self, note: Note) -> None:
-        """Report an observation."""
+        """Emit a diagnostic event."""
         self._notes.append(note)
 
     def take(self, queue: BroadcastQueue, limit: int) -> GossipEffects:
-        """Return and clear all effects. Free space in packets is filled from `queue`."""
+        """Return and clear all effects, filling free space in the packets from `queue`."""
         datagrams: list[tuple[Address, bytes]] = []
         for address, parts in self._messages.items():
             self._pack(address, parts, queue, limit, datagrams)

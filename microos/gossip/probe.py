@@ -1,14 +1,14 @@
-"""The schedule and the timeouts of probes.
+"""Probe scheduling and timeouts.
 
-A node sends one direct probe per period. Periods rotate between three targets: the first
-monitored member, the second monitored member, and the next member in round-robin order. So
-each member is also probed by two fixed nodes. That bounds the time between probes when the
-shuffled round-robin order is unlucky (99th percentile: 2.5 T instead of 4.2 T).
+A node sends one direct probe per protocol period, alternating between its first monitored member,
+its second monitored member, and the next member in round-robin order. Every member is thus also
+probed by two fixed nodes, which bounds the time between probes when the shuffled round-robin order
+is unlucky (2.5 T instead of 4.2 T at the 99th percentile).
 
-    Ping ──── t·(score+1) ────▶ PingReq to 3, and the stream ────▶ verdict
+    Ping ──── t·(score+1) ────▶ PingReq to 3, TCP fallback ──────▶ verdict
       └──────────────── clamp(2t, T/2, T)·(score+1) ─────────────────┘
 
-    T: probe interval, t: Ack timeout
+    T: probe interval, t: ack timeout
 
 Source: SWIM (DSN 2002), §3.1 and §4.3; Lifeguard (arXiv:1707.00788), LHA-Probe.
 """
@@ -26,32 +26,32 @@ from microos.settings import GossipSettings
 
 SAMPLES_MAX = 32
 SAMPLES_MIN = 3
-"""With fewer round trips than this, the longest timeout is used."""
+"""With fewer RTT samples than this, the maximum timeout is used."""
 
 
 class RoundTrips:
-    """The latest round-trip times to one process."""
+    """Recent round-trip times to one process."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=SAMPLES_MAX)
 
     def add(self, rtt: float) -> None:
-        """Record one round-trip time [s]."""
+        """Record a round-trip time, in seconds."""
         self._samples.append(max(0.0, rtt))
 
     @property
     def high(self) -> float | None:
-        """The maximum of the last 32 round-trip times [s]; None if fewer than three are known."""
+        """The highest of the last 32 round-trip times, or None if there are fewer than three."""
         return max(self._samples) if len(self._samples) >= SAMPLES_MIN else None
 
 
 def ack_timeout(high: float | None, lag: float, settings: GossipSettings) -> float:
-    """Return the Ack timeout at score 0 [s].
+    """Return the ack timeout in seconds, before it is scaled by the health score.
 
     Args:
-        high: The maximum recent round-trip time to the target [s]; None: too few are known.
-        lag: Recent lag of this node's event loop [s]. A late loop reads Acks late.
-        settings: The bounds of the timeout.
+        high: The highest recent round-trip time to the target, or None if it is unknown.
+        lag: Recent lag of this node's event loop, which delays reading the ack.
+        settings: Supplies the bounds of the timeout.
     """
     longest = settings.probe_timeout_max
     if high is None or lag > settings.probe_timeout_min:
@@ -60,25 +60,25 @@ def ack_timeout(high: float | None, lag: float, settings: GossipSettings) -> flo
 
 
 def verdict_after(wait: float, settings: GossipSettings) -> float:
-    """Return the time from Ping to verdict at score 0 [s], for the Ack timeout `wait`."""
+    """Return the unscaled seconds from ping to verdict, given the ack timeout `wait`."""
     interval = settings.probe_interval
     return min(max(2.0 * wait, interval / 2.0), interval)
 
 
 class ProbePurpose(IntEnum):
-    """The purpose of a probe. A greater one replaces a smaller one of a probe under way."""
+    """Why a member is being probed. A pending probe can be upgraded to a higher value."""
 
     PERIODIC = 0
     VERIFY = 1
-    """Another node accuses the target, and this node is one of its verifiers."""
+    """Another node has accused the target, and this node is one of its verifiers."""
     URGENT = 2
     """A lost link or a refused connection suggests that the target is dead."""
     CONFIRM = 3
-    """Another table lists the target as dead. If it stays silent, it is declared dead at once."""
+    """A peer's table lists the target as dead, so it is declared dead if this probe fails."""
 
 
 class PendingProbe(msgspec.Struct):
-    """One probe under way."""
+    """A probe that is awaiting its verdict."""
 
     seq: int
     node_id: NodeId
@@ -89,22 +89,22 @@ class PendingProbe(msgspec.Struct):
     asked: dict[BootId, None] = msgspec.field(default_factory=dict)
     """Relays that were asked to probe the target."""
     nacks: dict[BootId, None] = msgspec.field(default_factory=dict)
-    """Relays that reported silence."""
+    """Relays that responded with a nack."""
     streamed: bool = False
-    """Whether the target answered on a stream."""
+    """Whether the target responded over TCP."""
 
 
 class RelayedProbe(msgspec.Struct):
-    """A probe made on behalf of another node."""
+    """An indirect probe that this node is making on behalf of another."""
 
     seq: int
-    """The sequence number of the other node's probe."""
+    """The sequence number of the requester's own probe."""
     asker: Address
     target: BootId
 
 
 class ProbeSchedule:
-    """Chooses the target of each period."""
+    """Chooses the probe target for each protocol period."""
 
     def __init__(self, random: RandomSource) -> None:
         self._random = random
@@ -113,7 +113,7 @@ class ProbeSchedule:
         self._turn = 0
 
     def added(self, node_id: NodeId) -> None:
-        """Insert a new member at a random position of the rotation."""
+        """Insert a new member at a random position in the rotation."""
         place = self._random.randrange(len(self._rotation) + 1)
         self._rotation.insert(place, node_id)
         if place < self._position:
@@ -126,17 +126,17 @@ class ProbeSchedule:
 
         Args:
             monitored: This node's two successors in the ring.
-            size: Number of living members, including this node.
-            usable: Returns whether a member may be probed now.
+            size: The number of live members, including this node.
+            usable: A predicate for whether a member may be probed now.
         """
         slot, self._turn = self._turn, (self._turn + 1) % 3
-        # With three members, both others are monitored; the rotation alone covers them.
+        # With up to three members, all peers are monitored, so the rotation alone covers them.
         if size > 3 and slot < len(monitored) and usable(monitored[slot]):
             return monitored[slot]
         return self._round_robin(usable)
 
     def refill(self, nodes: list[NodeId]) -> None:
-        """Begin a new round over `nodes` in random order."""
+        """Start a new round over `nodes`, in random order."""
         self._rotation = nodes
         self._random.shuffle(self._rotation)
         self._position = 0

@@ -1,8 +1,8 @@
-"""Failure detection: probes, probes relayed for other nodes, and refused connections.
+"""Failure detection: direct probes, indirect probes for other nodes, and refused connections.
 
-A node sends one probe per period. It sends additional ones to accused members and after a
-connection broke. A failed probe is reported to `updates.py`, which decides about the
-member's state.
+A node sends one probe per protocol period, plus extra probes to members that have been accused or
+whose connection broke. Failed probes are reported to `updates.py`, which decides the member's
+state.
 
 Source: SWIM (DSN 2002), §3.1; Lifeguard (arXiv:1707.00788).
 """
@@ -40,7 +40,7 @@ from microos.gossip.probe import (
 from microos.gossip.state import GossipState, put_bounded
 
 UNHEALTHY_SCORE = 4
-"""Members with this score or more do not relay probes or verify deaths from other tables."""
+"""Members with at least this health score neither relay probes nor verify reported deaths."""
 
 RELAYS_MAX = 256
 
@@ -49,7 +49,7 @@ DIAL_TIMEOUT_MIN = 0.05
 
 
 class FailureHandler(Protocol):
-    """Receives failed probes and refused connections."""
+    """Receives the verdicts from failed probes and refused connections."""
 
     def accuse(
         self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
@@ -59,7 +59,7 @@ class FailureHandler(Protocol):
 
 
 class Prober:
-    """All probes, relays and investigations under way."""
+    """Runs this node's direct probes, indirect probes and investigations."""
 
     handler: FailureHandler
 
@@ -69,17 +69,18 @@ class Prober:
         self.probes: dict[int, PendingProbe] = {}
         self.probing: dict[NodeId, int] = {}
         self.pinged: dict[int, tuple[BootId, float]] = {}
-        """Pings by sequence number: (target, sent at). They outlive their probe, so that late
-        Acks still yield round-trip times."""
+        """(target, send time) by sequence number. Entries outlive their probe, so that late acks
+        still yield round-trip times.
+        """
         self.round_trips: dict[BootId, RoundTrips] = {}
         self.relays: dict[int, RelayedProbe] = {}
         self.investigations: dict[NodeId, FailureEvidence] = {}
         self.udp_blocked: dict[NodeId, None] = {}
-        """Members that answered the last probe only on a stream."""
+        """Members that responded to their last probe only over TCP."""
         self.monitor_links: list[NodeId] = []
         """Monitored members to which a link was opened."""
         self.dead_pings: dict[int, Address] = {}
-        """Addresses of Pings to dead members, by sequence number."""
+        """The addresses of pings to dead members, by sequence number."""
 
     def on_period(self, _: object, now: float) -> None:
         factor = self._state.awareness.effective_score(now) + 1
@@ -104,14 +105,14 @@ class Prober:
         return self.schedule.next(monitored, self._state.table.size, usable)
 
     def _open_monitor_links(self, monitored: list[NodeId]) -> None:
-        # When a monitored process dies, its kernel closes the link, which reveals the death.
+        # When a monitored process dies, its operating system closes the link, which alerts us.
         for node_id in monitored:
             if node_id not in self.monitor_links:
                 self._state.out.stream(node_id, StreamPing(0))
         self.monitor_links = monitored
 
     def probe(self, entry: MemberEntry, aim: ProbePurpose, now: float) -> None:
-        """Probe a member. If a probe of it is already under way, only raise its aim."""
+        """Probe a member, or upgrade the purpose of its pending probe."""
         assert entry is not self._state.me
         if (under_way := self.probing.get(entry.node_id)) is not None:
             probe = self.probes[under_way]
@@ -133,7 +134,7 @@ class Prober:
         self._state.timers.set(("verdict", seq), verdict_at)
 
     def ping(self, seq: int, address: Address, target: BootId, now: float) -> None:
-        """Send one Ping."""
+        """Send a single ping."""
         digest = self._state.table.digest
         self._state.out.send(
             address,
@@ -147,14 +148,14 @@ class Prober:
                 digest.count,
             ),
         )
-        # Lifeguard, Buddy System: the Ping carries the accusation, so that a live suspect can
+        # Lifeguard's Buddy System: piggyback the accusation on the ping, so that a live suspect can
         # refute it within one round trip.
         entry = self._state.table.boots.get(target)
         if entry is not None and entry.state is MemberState.SUSPECT:
             self._state.out.send(address, self._state.accusation(entry))
 
     def on_ack_timeout(self, seq: int, now: float) -> None:
-        """Ask relays to probe the target, and probe it over a stream."""
+        """Fall back to indirect probes and a TCP probe."""
         probe = self.probes.get(seq)
         if probe is None:
             return
@@ -197,7 +198,7 @@ class Prober:
         silent = [boot for boot in probe.asked if boot not in probe.nacks]
         self._state.awareness.change(len(silent) if probe.asked else 1)
         for boot in silent:
-            # Perhaps this node is cut off. Then it soon suspects all members that it has lost.
+            # We may be the partitioned one, in which case this quickly reveals everyone we've lost.
             relay = self._state.table.boots.get(boot)
             if relay is not None and relay.state is MemberState.ALIVE:
                 self.probe(relay, ProbePurpose.VERIFY, now)
@@ -230,7 +231,7 @@ class Prober:
             self._state.set_score(entry, ack.score)
         pinged = self.pinged.get(ack.seq)
         if pinged is not None and pinged[0] == sender.boot:
-            # Late Acks count too, so that the timeout adapts to a slow target.
+            # Late acks count too, so that the timeout adapts to a slow target.
             del self.pinged[ack.seq]
             if sender.boot not in self.round_trips:
                 put_bounded(self.round_trips, sender.boot, RoundTrips())
@@ -238,7 +239,7 @@ class Prober:
         if (relay := self.relays.get(ack.seq)) is not None and relay.target == sender.boot:
             self._end_relay(ack.seq)
             self._send_ack(relay.seq, relay.asker, now)
-        # Accept an Ack only from the probed process itself or from a relay that was asked.
+        # Only the probed process itself, or a relay that we asked, can complete a probe.
         probe = self.probes.get(ack.seq)
         if probe is None or (sender.boot != probe.boot and sender.boot not in probe.asked):
             return
@@ -257,7 +258,7 @@ class Prober:
             self.end_probe(ack.seq)
 
     def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
-        """Discard evidence against a member, because its current process has answered."""
+        """Discard the evidence against a member, because its current process has responded."""
         self.drop_evidence(entry.node_id)
         if (suspicion := self._state.suspicions.get(entry.node_id)) is not None:
             suspicion.responded = True
@@ -272,7 +273,7 @@ class Prober:
             return
         called = self.dead_pings.pop(nack.seq, None)
         if called is not None and called == sender.address:
-            # Another process now uses the dead member's address. Try to join it like a seed.
+            # A different process has taken over the dead member's address, so treat it as a seed.
             self._state.dial_to_join(called, now)
         other = self._state.table.boots.get(sender.boot)
         if probe is not None and sender.address == probe.address and other is not None:
@@ -287,7 +288,7 @@ class Prober:
         self.relays[seq] = RelayedProbe(request.seq, sender.address, request.target)
         self.ping(seq, Address(request.host, request.port), request.target, now)
         allowed = min(request.allowed / 1000.0, 60.0)
-        # 0.8: the Nack must arrive before the other node's probe ends.
+        # Give up early, because the nack must arrive before the requester's probe expires.
         self._state.timers.set(("relay", seq), now + 0.8 * allowed)
 
     def on_relay(self, seq: int, now: float) -> None:
@@ -335,17 +336,19 @@ class Prober:
         return probe
 
     def begin(self, now: float, *, at_once: bool = False) -> None:
-        """Schedule the first period at a random time, so that nodes do not probe in step."""
+        """Schedule the first period at a random time, so that nodes don't probe in lockstep."""
         wait = 0.0 if at_once else self._state.settings.probe_interval * self._state.random.random()
         self._state.timers.set(("period", ""), now + wait)
 
     def end(self) -> None:
-        """Stop probing. Probes relayed for other nodes continue."""
+        """Stop probing, but finish the indirect probes for other nodes."""
         self._state.timers.cancel(("period", ""))
         self._void_probes()
 
     def void(self) -> None:
-        """Discard all probes and relays. After a stall, their timeouts measured our own delay."""
+        """Discard all probes and relays after a stall, which has made their timeouts
+        meaningless.
+        """
         self._void_probes()
         for seq in list(self.relays):
             self._end_relay(seq)
@@ -373,9 +376,9 @@ class Prober:
     def investigate(
         self, entry: MemberEntry, needed: int, now: float, *, dial: bool = True
     ) -> None:
-        """Investigate a member: probe it at once and dial it, unless `dial` is false.
+        """Probe a member immediately, and also dial it unless `dial` is false.
 
-        `needed` refusals justify an accusation.
+        The member is accused after `needed` refused connections.
         """
         if not entry.present or entry is self._state.me or self._state.has_left:
             return
@@ -399,7 +402,7 @@ class Prober:
         self._state.dial(entry.address, entry.node_id, wait, "evidence", now)
 
     def refusal(self, entry: MemberEntry, now: float) -> None:
-        """Count a refused dial, or an answer of another process at the member's address."""
+        """Count a refused dial, or a response from a different process at the member's address."""
         self.investigate(entry, 2, now, dial=False)
         investigation = self.investigations.get(entry.node_id)
         if investigation is None:
@@ -431,7 +434,7 @@ class Prober:
             self._state.timers.cancel(("evidence_dial", node_id))
 
     def verify(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
-        """Verify an accusation, if this node is among the member's nearest predecessors."""
+        """Verify an accusation if this node is one of the member's nearest predecessors."""
         if self._state.has_left:
             return
         near = self._state.table.predecessors(entry.node_id, self._state.settings.verifiers)

@@ -1,13 +1,13 @@
-"""When to reconnect to seeds and to dead members.
+"""The reconnect schedule for seeds and dead members.
 
-If no living member is known at a seed address, the node dials it: at once, then after
-0.2 s, and with doubled delays up to 1 s for a minute. After that it dials every
-`reconnect_interval`, without end. This covers seeds that start at the same time, seeds that
-return at their address, and a cluster that lost all its seeds.
+While no live member is known at a seed address, the node dials it: immediately, then with
+exponential backoff from 0.2 s to 1 s for a minute, and every `reconnect_interval` from then on.
+This covers seeds that start at the same time, seeds that return at the same address, and a cluster
+that has lost all of its seeds.
 
-Once per interval, each node pings a dead member with probability dead / alive. So each dead
-member gets about one Ping per interval, whatever the size of the cluster. Without these
-Pings a partition would never heal: memberlist forgets dead members after 30 s
+Once per interval, each node pings a dead member with probability dead / alive, so every dead
+member receives about one ping per interval regardless of the cluster size. Without these pings, a
+partition would never heal, as happens in memberlist, which forgets dead members after 30 s
 (metallb#589).
 """
 
@@ -22,33 +22,33 @@ from microos._base.types import Address, NodeId, RandomSource
 
 SEEDS_MAX = 256
 SEED_SPACING = 0.05
-"""Delay between the first dials to several seeds [s]."""
+"""Seconds by which the first dials to different seeds are staggered."""
 
 FIRST_DELAY = 0.2
 EAGER_DELAY_MAX = 1.0
 EAGER_TIME = 60.0
-"""How long a seed that does not answer is dialled with short delays [s]."""
+"""Seconds for which an unresponsive seed is retried with short delays."""
 
 JITTER = (0.8, 1.2)
 LONG_DEAD = 3600.0
 LONG_DEAD_INTERVAL = 60.0
-"""Each node pings members that are dead for longer than LONG_DEAD at most this often [s]."""
+"""Minimum average seconds between a node's pings to members dead for over `LONG_DEAD`."""
 
 
 class Seed(msgspec.Struct):
-    """An address at which the node tries to join the cluster."""
+    """Retry state for an address through which the node tries to join."""
 
     wanted_since: float
-    """Time since which no living member is known at the address [s]."""
+    """The time since which no live member has been known at the address."""
     retries: int = 0
 
     def reset(self, now: float) -> None:
-        """Restart with short delays, because the member at the address is gone."""
+        """Reset the backoff, because the member at this address has died or left."""
         self.wanted_since = now
         self.retries = 0
 
     def next_delay(self, now: float, interval: float, random: RandomSource) -> float:
-        """Return the delay before the next dial [s]. It doubles up to a bound; jitter is 20 %."""
+        """Return the seconds until the next dial, using exponential backoff with 20% jitter."""
         eager = now - self.wanted_since < EAGER_TIME
         backoff = Backoff(FIRST_DELAY, min(EAGER_DELAY_MAX, interval))
         delay = backoff.delay(self.retries) if eager else interval
@@ -57,23 +57,23 @@ class Seed(msgspec.Struct):
 
 
 class JoinOutcome(msgspec.Struct, frozen=True):
-    """The result of the last attempt to join at an address."""
+    """The result of the last attempt to join through an address."""
 
     outcome: str
-    """An outcome as in `Dialled`, or `rejected:` with the reason of a `Refuse`."""
+    """An outcome as in `DialCompleted`, or `rejected:` followed by a `JoinRejection` reason."""
     node_id: NodeId | None = None
-    """The node that answered."""
+    """The node that responded."""
     holder: Address | None = None
-    """If the reason is `name`: the address of the member that already uses the name."""
+    """If the reason is `name`, the address of the member that already has that name."""
 
     @property
     def is_refusal(self) -> bool:
-        """Whether a process answered and refused to let this node join."""
+        """Whether a process responded and rejected the join."""
         return self.outcome.startswith("rejected:")
 
 
 NO_RESPONSE = JoinOutcome("timeout")
-"""Stands for the answer of an address that has not answered yet."""
+"""The placeholder outcome for an address that hasn't responded yet."""
 
 
 def reconnect_probability(dead: int, alive: int) -> float:
@@ -82,9 +82,9 @@ def reconnect_probability(dead: int, alive: int) -> float:
 
 
 def full_sync_stretch(count: int) -> int:
-    """Return the factor by which `count` members stretch the interval of full exchanges.
+    """Return the factor by which to scale the push/pull interval for `count` members.
 
-    A table grows with the cluster, and so does the interval. So each node sends the same for these
-    exchanges in every cluster above 32 members. The digests find differences much sooner.
+    The interval grows with the table, which keeps each node's bandwidth constant above 32 members.
+    Digests detect divergence much sooner anyway.
     """
     return max(1, ceil(count / 32))

@@ -1,10 +1,9 @@
-"""Transfer of records that are too large for a packet, by hash, over a link.
+"""Fetches member records that are too large for a packet, by hash, over a link.
 
-An Alive contains the hash and size of the member's record. A node that lacks the record
-requests it from the sender of the Alive, and from the record's owner only if the sender
-does not have it. So the owner does not have to serve every node. The node requests one part
-at a time, so at most one part is in flight. The previous record stays in use until the new
-one is complete and its hash is correct.
+An `AliveUpdate` carries the hash and size of the member's record. A node that lacks the record
+requests it from whoever forwarded the update, and falls back to the record's owner only if that
+fails, so the owner doesn't have to serve the whole cluster. Only one part is in flight at a time.
+The previous record stays in use until the new one is complete and its hash has been verified.
 """
 
 from __future__ import annotations
@@ -27,32 +26,32 @@ from microos.gossip.messages import (
 from microos.gossip.state import AnnouncementSigner, GossipState
 
 PULL_SPREAD = 0.05
-"""Maximum random delay before a pull begins [s]."""
+"""Maximum random delay before a pull starts, in seconds."""
 
 
 def record_hash(body: bytes, prover: AnnouncementSigner | None = None) -> int:
-    """Return the hash of a record; 0 for the empty record, which is never pulled.
+    """Return a record's hash, or 0 for the empty record, which is never pulled.
 
     Args:
-        prover: Its proofs cover only the hash. So it must be hard to find another record with the
-            same hash.
+        signer: If given, a cryptographic hash is used, because signatures cover only the hash and
+            not the record itself.
     """
     return (u64(body) if prover is None else secure_u64(body)) or 1 if body else 0
 
 
 class PendingPull(msgspec.Struct):
-    """One record that is being transferred to this node."""
+    """A record that is being fetched."""
 
     hash: int
     size: int
     source: NodeId
-    """The node that gets the next request."""
+    """The node to send the next request to."""
     body: bytearray = msgspec.field(default_factory=bytearray)
     has_begun: bool = False
-    """False while there is no memory for the record."""
+    """False while the pull is waiting for memory to become available."""
 
     def add(self, offset: int, part: bytes) -> bool:
-        """Append a part; return whether it was the requested one."""
+        """Append a part if it is the one we requested, and return whether it was."""
         if not part or offset != len(self.body) or offset + len(part) > self.size:
             return False
         self.body += part
@@ -64,15 +63,15 @@ class PendingPull(msgspec.Struct):
 
 
 class RecordFetcher:
-    """All pulls under way, at most one per member."""
+    """Runs the pending pulls, at most one per member, and serves those of other nodes."""
 
     def __init__(self, state: GossipState) -> None:
         self._state = state
         self._pulls: dict[NodeId, PendingPull] = {}
         self._reserved = 0
-        """Total size of the records whose transfer has begun."""
+        """Total size of the records whose transfer has started."""
         self._next_drop = -inf
-        """When records of absent members may be dropped again [s]."""
+        """When the records of departed members may next be evicted."""
 
     @property
     def is_busy(self) -> bool:
@@ -100,17 +99,19 @@ class RecordFetcher:
             pull.has_begun = True
             self._reserved += pull.size
         self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
-        # If no answer comes, the next request goes to the owner, and so do all further ones.
+        # If this request times out, all further requests go to the owner.
         pull.source = owner
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
 
     def _has_room(self, size: int, now: float) -> bool:
-        """Return whether another record fits into the memory for all of them.
+        """Return whether another record fits in the memory budget.
 
-        If it does not, drop the records of absent members. If one returns, it is pulled again.
+        If it doesn't, evict the records of departed members, which are fetched again if they
+        return.
 
         Cost:
-            O(1), and at times O(members): thousands of invented members may wait for room.
+            O(1), with a rate-limited O(members) eviction, because thousands of forged members may
+            be waiting for room.
         """
         table = self._state.table
         room = limits.RECORDS_TOTAL - size - self._reserved
@@ -148,7 +149,7 @@ class RecordFetcher:
         if pull is None or not pull.has_begun or pull.hash != part.hash:
             return
         if part.size == 0:
-            # The owner lacks a record only if it has replaced it. Its new Alive is on the way.
+            # The owner lacks a record only if it has replaced it, so a new update is on its way.
             soon = PULL_SPREAD if node_id != part.node_id else self._state.settings.probe_interval
             self._state.timers.set(("pull", part.node_id), now + soon)
             return

@@ -1,6 +1,6 @@
-"""Reconnecting to seeds, to members of the previous run, and to dead members.
+"""Reconnects to seeds, to members from the previous run, and to dead members.
 
-`reconnect.py` decides when; this module performs it.
+The schedule is defined in `reconnect.py`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Rejoiner:
         self._prober = prober
 
     def join(self, addresses: Sequence[Address], now: float) -> None:
-        """Add seeds. The node never stops trying them."""
+        """Add seeds, which are retried indefinitely."""
         seeds, timers = self._state.seeds, self._state.timers
         for place, address in enumerate(addresses[:SEEDS_MAX]):
             if address == self._state.me.address:
@@ -77,7 +77,7 @@ class Rejoiner:
         self._state.dial_to_join(address, now)
 
     def on_dial_former(self, _: object, now: float) -> None:
-        """Dial members of the previous run, while this node knows no other member."""
+        """Dial members from the previous run for as long as this node knows no other member."""
         former_members = self._state.former_members
         if self._state.table.size > 1 or not former_members:
             return

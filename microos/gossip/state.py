@@ -1,12 +1,12 @@
-"""The state that all parts of the gossip core share.
+"""State shared by all parts of the gossip core.
 
-core ──▶ Prober     failure detection: probes, relays, refused connections
-     ──▶ Updates    applies updates to the table, refutes accusations
-     ──▶ Exchange   compares and merges tables over links
-     ──▶ Pulls      transfers records that are too large for a packet
-     ──▶ Rejoiner   contacts seeds and dead members
-     ──▶ Leaving    announces this node's leave
-            └────────▶ GossipState: table, timers, queue of updates, outbox, incarnation
+core ──▶ Prober          detects failures through probes, relays and refused connections
+     ──▶ UpdateHandler   applies updates to the table and refutes accusations
+     ──▶ StateExchange   compares and merges tables over links
+     ──▶ RecordFetcher   transfers records that are too large for a packet
+     ──▶ Rejoiner        contacts seeds and dead members
+     ──▶ GracefulLeave   announces this node's departure
+            └────────▶ GossipState: table, timers, broadcast queue, outbox, incarnation
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ from microos.settings import GossipSettings
 Announcement = TypeVar("Announcement", AliveUpdate, UserState)
 
 INCARNATIONS_RESERVED = 1024
-"""Incarnations reserved in advance in the member file, so that refutations need no write."""
+"""How many incarnations the member file reserves ahead, so that refuting needs no disk write."""
 
 PERSIST_INTERVAL = 10.0
-"""Minimum interval between writes of the member file for changed members [s]."""
+"""Minimum seconds between writes of the member file that are caused by membership changes."""
 
 DIGEST_TIME = 2.0
-"""For this time after a change, every gossip tick carries the digest [s]."""
+"""Seconds after a change during which every gossip tick carries the digest."""
 
 PACKETS_MAX = 8
-"""Maximum packets per target in one flush or tick. The rest waits for the next one."""
+"""Maximum packets per target in one flush or tick. Anything more waits for the next."""
 
 BOUNDED_MAX = 1024
 """Maximum size of a dict that `put_bounded` fills."""
@@ -71,23 +71,23 @@ HEALTH_SCORES = 8
 
 
 class AnnouncementSigner(Protocol):
-    """Proves which member has made an announcement."""
+    """Authenticates the announcements that members make about themselves."""
 
     def sign(self, announcement: bytes) -> bytes:
-        """Return this node's proof."""
+        """Return this node's signature for an announcement."""
 
     def is_valid(self, node_id: NodeId, announcement: bytes, proof: bytes) -> bool:
-        """Return whether `node` is a member and has made the announcement."""
+        """Return whether `node_id` is a member and has signed the announcement."""
 
 
 def signed_part(update: AliveUpdate | UserState) -> bytes:
-    """Return what the proof of an announcement covers. The hash in it covers the record."""
+    """Return the bytes that an announcement's signature covers, with only the record's hash."""
     bare = replace(update, proof=b"")
     return encode(replace(bare, brief=b"") if isinstance(bare, AliveUpdate) else bare)
 
 
 class GossipState:
-    """The shared state of one core, and operations that several parts need."""
+    """The state of a gossip core, with the operations that its parts share."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class GossipState:
         self.settings = settings
         self.random = random
         self.now = now
-        """The time of the current call into the core [s]."""
+        """The time passed to the current call into the core."""
         incarnation = Incarnation(max(reserved + 1, wall_ms))
         self.me = MemberEntry(
             node_id=me.node_id,
@@ -122,7 +122,7 @@ class GossipState:
         self.table.add(self.me)
         self.cluster = 0
         self.cluster_from: NodeId | None = None
-        """The member that has named the cluster, until this node knows its own."""
+        """The member whose cluster ID we have adopted until we learn our own."""
         self.timers = TimerHeap()
         self.queue = BroadcastQueue()
         self.out = GossipOutbox(settings.datagram_size)
@@ -133,20 +133,20 @@ class GossipState:
         self.suspicions: dict[NodeId, Suspicion] = {}
         self.linked: dict[NodeId, BootId] = {}
         self.foreign: dict[BootId, int] = {}
-        """Processes of other clusters, with the hash of their cluster's id."""
+        """Processes from other clusters, with the hash of their cluster ID."""
         self.seeds: dict[Address, Seed] = {}
         self.joining: dict[Address, None] = {}
-        """Addresses with a dial under way to exchange tables."""
+        """Addresses that are being dialed for a push/pull."""
         self.answers: dict[Address, JoinOutcome] = {}
-        """The result of the last such dial to each address."""
+        """The outcome of the last such dial to each address."""
         self.former_members = tuple(
             known
             for known in (remembered.members if remembered is not None else ())
             if known.node_id != me.node_id and known.address != me.address
         )
-        """The other members of this node's previous run, including dead ones."""
+        """The other members from this node's previous run, including dead ones."""
         self.has_saved_others = False
-        """Whether the member file names other members."""
+        """Whether the member file lists any other members."""
         self.changes = 0
         """Number of updates that changed the table."""
         self.settle_until = -inf
@@ -156,24 +156,24 @@ class GossipState:
         self.dialling: dict[tuple[Address, str], float] = {}
         self._changed_at = -inf
         self._proven = -1
-        """The incarnation to which the proof of this node belongs."""
+        """The incarnation that this node's cached signature belongs to."""
         self.reserve_incarnations()
 
     @property
     def has_left(self) -> bool:
-        """Whether this node has left and not joined again."""
+        """Whether this node has left and not rejoined."""
         return self.me.state is MemberState.LEFT
 
     def may_accuse(self, now: float) -> bool:
-        """Return whether this node may accuse others: not after leaving, nor just after a stall."""
+        """Return whether this node may accuse others, which it can't after leaving or a stall."""
         return now >= self.settle_until and not self.has_left
 
     def same_cluster(self, boot: BootId, hash: int) -> bool:
-        """Return whether `boot` belongs to this cluster, or either side knows no cluster id."""
+        """Return whether `boot` belongs to this cluster, assuming so if either ID is unknown."""
         if self.cluster_from is not None and hash not in (0, self.cluster):
             source = self.table.entries.get(self.cluster_from)
             if source is not None and source.boot == boot:
-                # The member that named the cluster had it only from hearsay, and knows better now.
+                # Our source had the cluster ID only secondhand, and has since corrected it.
                 self.cluster, self.cluster_from = 0, None
         if not hash or not self.cluster or hash == self.cluster:
             self.foreign.pop(boot, None)
@@ -197,7 +197,7 @@ class GossipState:
         return self._alive_of(entry)
 
     def proven(self, update: Announcement) -> Announcement:
-        """Return an announcement of this node with its proof."""
+        """Return a signed copy of one of this node's announcements."""
         if self.prover is None:
             return update
         return replace(update, proof=self.prover.sign(signed_part(update)))
@@ -219,9 +219,9 @@ class GossipState:
         )
 
     def accusation(self, entry: MemberEntry) -> SuspectUpdate:
-        """Return an accusation of a suspect, in the name of the accuser with the smallest id.
+        """Return an accusation against a suspect, on behalf of the accuser with the lowest ID.
 
-        Accusers with a refused connection take precedence.
+        Accusers whose connection was refused take precedence.
         """
         suspicion = self.suspicions[entry.node_id]
         kind = EvidenceKind.REFUSED if suspicion.refused else EvidenceKind.SILENCE
@@ -229,14 +229,14 @@ class GossipState:
         return SuspectUpdate(entry.node_id, entry.incarnation, min(accusers), kind)
 
     def raise_incarnation(self, incarnation: int, now: float) -> None:
-        """Announce this node in a higher incarnation."""
+        """Announce this node as alive with a higher incarnation."""
         self.me.content_incarnation = incarnation
         self.table.move(self.me, incarnation, MemberState.ALIVE, now)
         self.reserve_incarnations()
         self.spread(("member", self.me.node_id), self.own_announcement(), now)
 
     def spread(self, subject: Subject, message: DatagramMessage, now: float) -> None:
-        """Queue an update that changed the table, and send it after a short delay."""
+        """Queue an update that changed the table, and gossip it after a short delay."""
         self.changes += 1
         self._changed_at = now
         self.queue.put(subject, encode(message))
@@ -252,10 +252,10 @@ class GossipState:
     def _flush(self, now: float, *, tick: bool) -> None:
         targets = self.pick(self.settings.gossip_fanout, lambda entry: True)
         if not targets:
-            # No other member exists. A joining node gets the whole table in its first exchange.
+            # There is no one to gossip to, and a joining node gets the whole table by push/pull.
             self.queue.clear()
             return
-        # A tick sends all items once if possible. An eager flush stops at items already sent.
+        # A tick tries to send every item once, while an eager flush stops at those already sent.
         for number in range(min(PACKETS_MAX, 1 + self.queue.size // self.out.room)):
             if not tick and not self.queue.has_fresh:
                 break
@@ -284,7 +284,7 @@ class GossipState:
         return retransmit_limit(self.table.size, self.settings.retransmit_factor)
 
     def pick(self, count: int, usable: Callable[[MemberEntry], bool]) -> list[MemberEntry]:
-        """Return up to `count` random other living members for which `usable` is true."""
+        """Return up to `count` random live peers that satisfy `usable`."""
         ring = self.table.ring
         if len(ring) <= 4 * count + 4:
             # In a small cluster, random draws would miss usable members (memberlist#350).
@@ -300,18 +300,18 @@ class GossipState:
         return list(picked.values())
 
     def others_at(self, address: Address) -> list[MemberEntry]:
-        """Return the other living members that listen at `address`."""
+        """Return the live peers that listen at `address`."""
         return [entry for entry in self.table.at_address(address) if entry is not self.me]
 
     def next_seq(self) -> int:
-        """Return a new sequence number for a Ping, unique within this process."""
+        """Return a ping sequence number that is unique within this process."""
         self.seq += 1
         return self.seq
 
     def dial(
         self, address: Address, node_id: NodeId | None, timeout: float, purpose: str, now: float
     ) -> None:
-        """Request a dial, unless one to this address for this purpose is under way."""
+        """Request a dial, unless one is already pending for this address and purpose."""
         if now < self.dialling.get((address, purpose), -inf):
             return
         put_bounded(self.dialling, (address, purpose), now + timeout + 1.0)
@@ -324,35 +324,36 @@ class GossipState:
             self.dial(address, None, self.settings.exchange_timeout, "join", now)
 
     def save_answer(self, address: Address, answer: JoinOutcome) -> None:
-        """Store the result of an attempt to join at `address`; note a refusal once."""
+        """Record the outcome of a join attempt, reporting each rejection only once."""
         before = self.answers.get(address)
         if answer.outcome == "ok" and before is not None and before.node_id == answer.node_id:
-            return  # The exchange of tables that follows decides whether this node may join.
+            return  # The push/pull that follows decides whether we may join.
         put_bounded(self.answers, address, answer)
         if answer.is_refusal and (before is None or before.outcome != answer.outcome):
             reason = answer.outcome.removeprefix("rejected:")
             self.out.note(diagnostics.JoinRejected(reason, answer.node_id, address))
 
     def set_score(self, entry: MemberEntry, score: int) -> None:
-        """Store a member's own health score."""
+        """Store the health score that a member reported."""
         if entry.score != score:
             entry.score = score
             self.table.invalidate(entry)
 
     def send_buckets(self, node_id: NodeId) -> None:
-        """Start a repair with `node`."""
+        """Start an anti-entropy repair with a peer."""
         self.out.stream(node_id, BucketDigests(self.cluster, tuple(self.table.digest.buckets)))
 
     def reserve_incarnations(self) -> None:
-        """Reserve more incarnations when half of the reserved ones are used."""
+        """Reserve more incarnations once half of the reserved range has been used."""
         if self.me.incarnation > self.reserved - INCARNATIONS_RESERVED // 2:
             self.reserved = self.me.incarnation + INCARNATIONS_RESERVED
             self.save()
 
     def save_soon(self, now: float) -> None:
-        """Schedule a write of the member file: the first with other members at once.
+        """Schedule a write of the member file.
 
-        Without it, a node that restarts without seeds would not find its cluster.
+        The first write that lists other members isn't delayed, because a node that restarts without
+        seeds needs it to find its cluster.
         """
         wait = PERSIST_INTERVAL if self.has_saved_others else 0.0
         if self.timers.due_at(("persist", "")) is None:
@@ -369,14 +370,14 @@ class GossipState:
             for e in self.table.entries.values()
             if e is not self.me and e.state is not MemberState.LEFT and e.address.host
         )
-        # Before this node has met any member, keep those of the previous run in the file.
+        # Until we have met another member, keep those from the previous run.
         members = known[:SAVED_MAX] or self.former_members
         self.has_saved_others = bool(members)
         self.out.persist = MemberFile(Incarnation(self.reserved), members)
 
 
 def put_bounded(memory: dict[Any, Any], key: object, value: object) -> None:
-    """Set `memory[key]`, and drop the oldest entry if there are more than BOUNDED_MAX."""
+    """Set `memory[key]`, evicting the oldest entry if there are more than `BOUNDED_MAX`."""
     memory.pop(key, None)
     memory[key] = value
     if len(memory) > BOUNDED_MAX:

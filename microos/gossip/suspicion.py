@@ -1,8 +1,8 @@
-"""The suspicion timeout: how long a suspect may refute before it is declared dead.
+"""The suspicion timeout: how long a suspect has to refute before it is declared dead.
 
-A failed probe proves little, because the prober itself may be slow. So a suspect gets time
-to refute, and the time shrinks as *other* members confirm the suspicion. With a single
-accuser the timeout is `ceiling`; with `wanted` confirmations it is `base`.
+A failed probe proves little, because the prober itself may be slow. A suspect therefore gets time
+to refute, and that time shrinks as *other* members confirm the suspicion, from `ceiling` with a
+single accuser to `base` with the `expected` number of confirmations.
 
     timeout
     ceiling ┤●
@@ -10,11 +10,11 @@ accuser the timeout is `ceiling`; with `wanted` confirmations it is `base`.
             │      ●
     base    ┤            ●───────
             └┬──┬───┬────┬──────▶ confirmations
-             0  1   2    wanted
+             0  1   2    expected
 
-A refused connection proves more: the host is up and the process is gone. One such
-accusation reduces the timeout to `base`. With `refusals_wanted` of them, from distinct
-accusers, the suspect is declared dead after `refused_wait` without a refutation.
+A refused connection is stronger evidence, because it shows that the host is up and the process
+isn't. One such accusation cuts the timeout to `base`. With `refusals_needed` of them from distinct
+accusers, the suspect is declared dead unless it refutes within `refused_wait`.
 
 Source: Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More
 Accurate Failure Detection" (arXiv:1707.00788), LHA-Suspicion.
@@ -37,25 +37,25 @@ CONFIRMATIONS = 3
 
 
 def min_timeout(count: int, settings: GossipSettings) -> float:
-    """Return the minimum suspicion timeout in a cluster of `count` members [s]."""
+    """Return the minimum suspicion timeout in seconds for a cluster of `count` members."""
     spread = max(1.0, math.log10(max(1, count)))
     return settings.suspicion_factor * spread * settings.probe_interval
 
 
 def expected_confirmations(count: int) -> int:
-    """Return the number of confirmations for the minimum timeout; 0 in a small cluster."""
+    """Return how many confirmations minimize the timeout, or 0 if the cluster is too small."""
     return CONFIRMATIONS if count - 2 >= CONFIRMATIONS else 0
 
 
 def timeout(confirmations: int, *, wanted: int, base: float, ceiling: float) -> float:
-    """Return the total timeout of a suspect with `confirmations` [s].
+    """Return the total suspicion timeout in seconds after this many confirmations.
 
     Args:
-        confirmations: Distinct accusers beyond the first. Range 0..wanted.
-        wanted: Confirmations at which the timeout reaches `base`. 0 if the cluster is too
-            small for confirmations; then the timeout is `base` from the start.
-        base: The minimum timeout [s].
-        ceiling: The maximum timeout [s]. At least `base`.
+        confirmations: The number of distinct accusers beyond the first, from 0 to `expected`.
+        expected: The number of confirmations at which the timeout reaches `base`. If it is 0, the
+            timeout is `base` from the start.
+        base: The minimum timeout.
+        ceiling: The maximum timeout, at least `base`.
     """
     assert 0 <= confirmations <= wanted
     assert 0.0 < base <= ceiling
@@ -68,13 +68,13 @@ def timeout(confirmations: int, *, wanted: int, base: float, ceiling: float) -> 
 
 
 class Suspicion(msgspec.Struct):
-    """The suspicion of one member, from the first accusation to refutation or death."""
+    """Tracks a suspect from the first accusation until it refutes or is declared dead."""
 
     incarnation: Incarnation
-    """The accused incarnation. A refutation has a higher one."""
+    """The accused incarnation. A refutation must have a higher one."""
 
     since: float
-    """When the first accusation arrived, on the caller's clock [s]."""
+    """When the first accusation arrived."""
 
     wanted: int
     base: float
@@ -87,23 +87,23 @@ class Suspicion(msgspec.Struct):
     """Accusers whose connection was refused."""
 
     refused_since: float = math.inf
-    """When the first refused connection was reported [s]."""
+    """When the first refused connection was reported."""
 
     refusals_wanted: int = 2
     refused_wait: float = 0.2
 
     responded: bool = False
-    """Whether the suspect answered this node. Then refusals no longer shorten the timeout."""
+    """Whether the suspect has responded to us, which overrides any refused connections."""
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Add an accuser; return whether the accusation is worth gossiping."""
+        """Add an accuser, and return whether the accusation is worth gossiping."""
         if accuser in self.accusers or self.confirmations == self.wanted:
             return False
         self.accusers.add(accuser)
         return True
 
     def refuse(self, accuser: NodeId, now: float) -> bool:
-        """Add a refused connection; return whether the accusation is worth gossiping."""
+        """Add a refused connection, and return whether the accusation is worth gossiping."""
         if accuser in self.refused or len(self.refused) == self.refusals_wanted:
             return False
         self.refused.add(accuser)
@@ -111,7 +111,7 @@ class Suspicion(msgspec.Struct):
         return True
 
     def shift(self, gap: float) -> None:
-        """Postpone the deadline by the length of a stall of this node [s]."""
+        """Postpone the deadline by the `gap` seconds for which this node was stalled."""
         self.since += gap
         self.refused_since += gap
 
@@ -121,15 +121,16 @@ class Suspicion(msgspec.Struct):
 
     @property
     def proven(self) -> bool:
-        """Whether refusals alone prove the death once `refused_wait` has passed."""
+        """Whether refused connections alone will prove the death once `refused_wait` has passed."""
         return not self.responded and len(self.refused) >= self.refusals_wanted
 
     @property
     def deadline(self) -> float:
-        """When the member is declared dead unless it refutes [s].
+        """When the member will be declared dead unless it refutes.
 
-        Confirmations and refusals shorten the timeout, which is counted from `since`. So a
-        burst of them may put the deadline in the past. An Ack cancels the effect of refusals.
+        The timeout is always counted from `since`, so a burst of confirmations or refused
+        connections can move the deadline into the past. An ack cancels the effect of refused
+        connections.
         """
         wait = timeout(self.confirmations, wanted=self.wanted, base=self.base, ceiling=self.ceiling)
         if self.refused and not self.responded:

@@ -1,7 +1,7 @@
-"""The timers of a core in one heap, at most one per key.
+"""A heap of keyed timers, with at most one timer per key.
 
-Cancelling or moving a timer leaves its old heap entry behind. Such stale entries are
-recognised by their number and skipped. The heap is rebuilt when more than half is stale.
+Deletion is lazy: canceling or rescheduling a timer leaves a stale heap entry, which is recognized
+by its sequence number and skipped. The heap is rebuilt when more than half of it is stale.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ Key = tuple[str, object]
 
 
 class TimerHeap:
-    """Deadlines by key. Setting, cancelling and popping a timer cost O(log n), amortized."""
+    """Keyed deadlines. Setting, canceling and popping a timer cost amortized O(log n)."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Key]] = []
@@ -22,7 +22,7 @@ class TimerHeap:
         self._number = 0
 
     def set(self, key: Key, due: float) -> None:
-        """Set the timer of `key`. It replaces an earlier one."""
+        """Set the timer for `key`, replacing any existing one."""
         self._number += 1
         self._live[key] = (due, self._number)
         heappush(self._heap, (due, self._number, key))
@@ -31,17 +31,17 @@ class TimerHeap:
             heapify(self._heap)
 
     def cancel(self, key: Key) -> None:
-        """Drop the timer of `key`, if any."""
+        """Cancel the timer for `key`, if there is one."""
         self._live.pop(key, None)
 
     def due_at(self, key: Key) -> float | None:
-        """Return when the timer of `key` is due [s], or None if it is not set."""
+        """Return when the timer for `key` is due, or None if it isn't set."""
         found = self._live.get(key)
         return None if found is None else found[0]
 
     @property
     def deadline(self) -> float:
-        """When the first timer is due [s]; `inf` if none is set."""
+        """When the earliest timer is due, or infinity if none is set."""
         while self._heap and not self._is_live(self._heap[0]):
             heappop(self._heap)
         return self._heap[0][0] if self._heap else inf
@@ -55,7 +55,7 @@ class TimerHeap:
         return key
 
     def postpone_overdue(self, now: float) -> None:
-        """Make overdue timers due at `now`, in their original order. Cost: O(n log n)."""
+        """Move overdue timers to `now`, preserving their order. Cost: O(n log n)."""
         overdue = sorted(
             (due, number, key) for key, (due, number) in self._live.items() if due < now
         )

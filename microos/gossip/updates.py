@@ -1,8 +1,8 @@
-"""Applies updates about members to the table.
+"""Applies membership updates to the table.
 
-`members.py` defines which update overrides which. This module handles the consequences: it
-starts and ends suspicions, pulls records, keeps tombstones, passes updates on, and refutes
-accusations of this node.
+`members.py` defines which update takes precedence, and this module handles the consequences:
+starting and ending suspicions, fetching records, keeping tombstones, rebroadcasting updates, and
+refuting accusations against this node.
 
 Source: SWIM (DSN 2002), §4.2.
 """
@@ -50,23 +50,23 @@ from microos.gossip.suspicion import (
 )
 
 TOMBSTONES_MIN = 256
-"""Number of tombstones that are kept in any case, however small the cluster is."""
+"""The number of tombstones that even the smallest cluster may keep."""
 
 REMINDERS = 8
-"""Maximum number of suspects that are accused again in each probe interval."""
+"""Maximum number of suspects that are reminded of their accusation per probe interval."""
 
 
 class UpdateHandler:
-    """Applies updates, accusations and deaths to the table of one core."""
+    """Applies updates, accusations and deaths to the member table."""
 
     def __init__(self, state: GossipState, prober: Prober, pulls: RecordFetcher) -> None:
         self._state = state
         self._prober = prober
         self._pulls = pulls
         self._duplicates: dict[BootId, float] = {}
-        """Other processes that use this node's id, with the time of the last answer to them."""
+        """Other processes that claim this node's ID, and when we last responded to each."""
         self._accused_at = -inf
-        """When an accusation last lowered the health of this node."""
+        """When an accusation last worsened this node's health score."""
         prober.handler = self
 
     def accepts(self, message: DatagramMessage, sender: GossipSender) -> bool:
@@ -76,14 +76,14 @@ class UpdateHandler:
         entry = self._state.table.boots.get(sender.boot)
         if entry is None or entry.present:
             return True
-        # From a dead or left member, accept only an announcement about itself.
+        # A member that is dead or has left may only announce itself.
         return isinstance(message, AliveUpdate) and message.node_id == entry.node_id
 
     def is_proven(self, update: DatagramMessage) -> bool:
-        """Return whether a new announcement was made by its member.
+        """Return whether an update is authentic, verifying the signature of a new announcement.
 
-        Accusations need no proof, because a living member refutes them. Old announcements change
-        nothing, so each one is checked once.
+        Accusations aren't signed, because a live member simply refutes them. Stale announcements
+        have no effect and are skipped, so each signature is verified only once.
         """
         prover, table = self._state.prover, self._state.table
         if prover is None or not isinstance(update, AliveUpdate | UserState):
@@ -94,7 +94,7 @@ class UpdateHandler:
         else:
             entry = table.boots.get(update.boot)
             if entry is None:
-                return True  # Nothing is known about this process.
+                return True  # The update will be ignored, because the process is unknown.
             node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
         if is_new and not prover.is_valid(node_id, signed_part(update), update.proof):
             self._state.out.note(diagnostics.GossipDropped("proof"))
@@ -102,10 +102,10 @@ class UpdateHandler:
         return True
 
     def without_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
-        """Return an update of another node, with a number that its subject can still increase.
+        """Clamp an update's incarnation or version so that its subject can still exceed it.
 
-        A leap is followed in steps. So one absurd number does not exclude a living member, and
-        tables that differ by several steps still become equal.
+        Leaps are followed in steps. One absurd number therefore can't lock out a live member, and
+        tables that are several steps apart still converge.
         """
         if isinstance(update, UserState):
             if update.version <= VERSION_MAX:
@@ -139,7 +139,7 @@ class UpdateHandler:
             self.on_alive_self(update, sender, now)
             return
         if update.boot == self._state.me.boot:
-            # An invented member. Only this process knows that, and its own record depends on it.
+            # A forged member with our boot ID. Only we can tell, and our own record is at stake.
             self.on_gone(
                 DeadUpdate(update.node_id, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
                 None,
@@ -161,7 +161,7 @@ class UpdateHandler:
             if entry is None:
                 return
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
-            # A newer accusation arrived before this Alive. Its content is new nevertheless.
+            # A newer accusation overtook this update, but its content is still new.
             self._apply_content(entry, update, sender, now)
             self._state.table.changed(entry)
             if not entry.present:
@@ -195,16 +195,16 @@ class UpdateHandler:
             and (was is MemberState.DEAD or old_boot != entry.boot)
             and self._state.repairs.start(now)
         ):
-            # The member may have lost its table, or both sides missed updates meanwhile.
+            # The member may have lost its table, or either side may have missed updates.
             self._state.send_buckets(entry.node_id)
         if sender is not None and sender.boot == update.boot and sender.address == update.address:
-            # The member itself sent this from its address, so no other member listens there.
+            # The member sent this from its own address, so no other member can be listening there.
             for previous in self._state.others_at(entry.address):
                 if previous is not entry:
                     self._prober.refusal(previous, now)
 
     def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
-        """Add and return an entry that any update overrides, or None if the table is full."""
+        """Add a placeholder entry that any update overrides. Return None if the table is full."""
         if len(self._state.table.entries) >= MEMBERS_MAX:
             self._state.out.note(diagnostics.GossipDropped("members"))
             return None
@@ -227,7 +227,7 @@ class UpdateHandler:
     def _apply_content(
         self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float
     ) -> bool:
-        """Store a member's announced data; return whether name, labels or record changed."""
+        """Store a member's content, and return whether its name, labels or record changed."""
         if update.boot != entry.boot:
             # Evidence against the old process does not count against the new one.
             if (seq := self._prober.probing.get(entry.node_id)) is not None:
@@ -257,11 +257,11 @@ class UpdateHandler:
             if update.incarnation > self._state.me.incarnation:
                 self._state.raise_incarnation(update.incarnation + 1, now)
             return
-        # The sender is this node's previous process or a process with a copied identity.
-        # Only a copy claims the id again.
+        # This comes from our previous process or from one with a copied identity. Only the latter
+        # will claim the ID a second time.
         if update.boot in self._duplicates:
             self._state.out.note(diagnostics.IdentityConflict(update.boot, update.address))
-            # In the handshake, the two processes find out which of them must end.
+            # The handshake decides which of the two processes must exit.
             wait = self._state.settings.exchange_timeout
             self._state.dial(update.address, None, wait, "evidence", now)
             if now - self._duplicates[update.boot] < self._state.settings.probe_interval:
@@ -310,7 +310,7 @@ class UpdateHandler:
         if by != self._state.me.node_id:
             self._prober.verify(entry, kind, now)
             return
-        # This node is the accuser: inform the suspect first, then its verifiers.
+        # We are the accuser, so notify the suspect first and then its verifiers.
         self._state.out.send(entry.address, update)
         if self._state.timers.due_at(("remind", "")) is None:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
@@ -325,7 +325,7 @@ class UpdateHandler:
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
     ) -> Suspicion:
         if not entry.present:
-            # A higher incarnation than the dead one is suspected, so the member was alive again.
+            # The suspected incarnation is newer than the dead one, so the member must have revived.
             self._revive(entry)
         count = self._state.table.size + (not entry.present)
         base = min_timeout(count, self._state.settings)
@@ -344,7 +344,7 @@ class UpdateHandler:
         return suspicion
 
     def on_remind(self, _: object, now: float) -> None:
-        """Accuse some suspects again: they could not refute while this node was cut off."""
+        """Repeat some accusations, which their suspects may have missed if we were partitioned."""
         if self._state.has_left:
             return
         me = self._state.me.node_id
@@ -364,7 +364,7 @@ class UpdateHandler:
             later = max(self._state.settle_until, now + self._state.settings.probe_interval)
             self._state.timers.set(("suspect", entry.node_id), later)
         elif suspicion.deadline > now:
-            # An Ack cancelled refusals, which moved the deadline.
+            # An ack has overridden the refused connections and pushed the deadline back.
             self._state.timers.set(("suspect", entry.node_id), suspicion.deadline)
         else:
             kind = EvidenceKind.REFUSED if suspicion.proven else EvidenceKind.SILENCE
@@ -374,7 +374,7 @@ class UpdateHandler:
         suspicion = self._state.suspicions[entry.node_id]
         accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:16]
         update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, 0.0)
-        # Inform the member first: if it is alive, it can refute at once.
+        # Notify the member first, so that it can refute immediately if it is alive.
         self._state.out.send(entry.address, update)
         self.on_gone(update, None, now)
 
@@ -398,30 +398,30 @@ class UpdateHandler:
             self._state.spread(("member", update.node_id), update, now)
 
     def doubt(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
-        """Only suspect a member that others have declared dead."""
+        """Treat a death reported by others as a mere suspicion."""
         entry = self._state.table.entries[update.node_id]
         for accuser in accusers:
             if accuser != entry.node_id:
                 self.accuse(entry, update.incarnation, accuser, EvidenceKind.SILENCE, now)
 
     def _is_doubtful(self, update: DeadUpdate, now: float) -> bool:
-        """Return whether the accusers of a living member may have been cut off.
+        """Return whether a live member's accusers may themselves have been partitioned.
 
-        Before a member is declared dead by silence, it is a suspect for seconds. All nodes know
-        that by then, except those on the other side of a partition.
+        A member that times out is a suspect for several seconds before it is declared dead. By
+        then, every node has heard of the suspicion except those on the other side of a partition.
         """
         entry = self._state.table.entries.get(update.node_id)
         if entry is None or not entry.present or update.evidence is EvidenceKind.REFUSED:
             return False
         if not update.accusers:
-            return False  # The member was invented (`on_alive`).
+            return False  # The member was forged; see `on_alive`.
         if not self._state.may_accuse(now):
-            return False  # After a stall, the node reads all that it has missed at once.
+            return False  # After a stall, everything that we missed arrives in one burst.
         suspicion = self._state.suspicions.get(update.node_id)
         return suspicion is None or now - suspicion.since < suspicion.base / 2
 
     def _add_tombstone(self, update: DeadUpdate | LeftUpdate, now: float) -> bool:
-        """Mark a member as dead or left; return whether that changed the table."""
+        """Mark a member as dead or left, and return whether that changed the table."""
         state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
         lifetime = self._state.settings.reconnect_timeout
         if update.age >= lifetime:
@@ -487,8 +487,8 @@ class UpdateHandler:
         self.on_forget(oldest.node_id, 0.0)
 
     def on_expiring(self, node_id: NodeId, now: float) -> None:
-        # A tombstone leaves the digest long before it leaves the table. Nodes forget it at
-        # slightly different times, which must not make their digests differ.
+        # A tombstone leaves the digest long before it leaves the table, so that digests still match
+        # although nodes reap it at slightly different times.
         entry = self._state.table.entries[node_id]
         entry.expiring = True
         self._state.table.changed(entry)
@@ -508,7 +508,7 @@ class UpdateHandler:
         if update.version <= version:
             return
         if entry is self._state.me:
-            # Only this node sets its states, so this one is invented. Replace it everywhere.
+            # Only we set our own states, so this one is forged. Overwrite it everywhere.
             update = self._state.proven(replace(update, version=update.version + 1, body=body))
         entry.states[update.kind] = (update.version, update.body, update.proof)
         self._state.table.changed(entry)
@@ -523,12 +523,12 @@ class UpdateHandler:
     def _refute(
         self, incarnation: int, by: NodeId | None, sender: GossipSender | None, now: float
     ) -> None:
-        """Refute an accusation with a higher incarnation, and answer the sender directly."""
+        """Refute an accusation with a higher incarnation, and respond directly to the sender."""
         if self._state.has_left:
             return
         if incarnation >= self._state.me.incarnation:
             self._state.raise_incarnation(incarnation + 1, now)
-            # A faulty member can accuse again and again.
+            # Rate-limit the penalty, because a faulty member can accuse us over and over.
             if now - self._accused_at >= self._state.settings.probe_interval:
                 self._accused_at = now
                 self._state.awareness.change(1)
@@ -546,16 +546,16 @@ def _followed(
     *,
     always: bool = False,
 ) -> int:
-    """Return the number with which to apply an update.
+    """Return the incarnation or version with which to apply an update.
 
-    After a leap, the next ones are outdated until `LEAP_INTERVAL` has passed. Otherwise a flood of
-    them could use up the numbers of a member, or separate the tables of two nodes for long.
+    After one leap, further leaps are treated as stale for `LEAP_INTERVAL`. Otherwise a flood of
+    them could exhaust a member's numbers or keep two tables apart for a long time.
 
     Args:
-        known: The present number.
-        most: No correct node has a higher number. It is also the longest step above that.
+        known: The current number.
+        most: The highest number that a correct node uses, and the largest step beyond it.
         entry: The member, if it is known.
-        always: Whether the member itself has sent the update.
+        always: Whether to skip the rate limit because the member itself sent the update.
     """
     if number <= max(most, known + INCREASE_MAX):
         return number
