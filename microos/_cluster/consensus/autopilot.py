@@ -1,7 +1,7 @@
-"""Changes the voters when nodes come, go or fail. Works on the leader only.
+"""Reconfigures the Raft group as nodes join, leave or fail. Only the leader does this.
 
-`raft/autopilot.py` decides which change is due, as a pure function of the leader's view. This
-module calls it regularly and proposes the result.
+`raft/autopilot.py` computes the next change as a pure function of the leader's view. This module
+calls it periodically and proposes the result.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ STATES: dict[MemberState, Literal["alive", "suspect", "dead", "left"]] = {
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class AutopilotDriver:
-    """Runs the autopilot while this node leads."""
+    """Runs the autopilot while this node is the leader."""
 
     clock: Clock
     settings: RaftSettings
@@ -56,7 +56,7 @@ class AutopilotDriver:
         self._notified.set()
 
     async def run(self) -> None:
-        """While leading, run the autopilot every election timeout; more often during a change."""
+        """While leading, run the autopilot once per election timeout, or faster during a change."""
         while True:
             self._notified = trio.Event()
             if not self.consensus.requests.leads():
@@ -70,7 +70,7 @@ class AutopilotDriver:
                 await self._notified.wait()
 
     def _propose_change(self) -> bool:
-        """Propose the change that is due; return whether one is under way."""
+        """Propose the next change, if any, and return whether one is in progress."""
         view = self._view()
         change = next_action(view)
         match change:

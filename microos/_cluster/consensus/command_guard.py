@@ -1,4 +1,4 @@
-"""Keeps a node from submitting commands that only the leader or another node may submit."""
+"""Stops a node from submitting commands that are reserved for the leader or for another node."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from microos.raft.sessions import CloseSession, OpenSession, decode_system_comma
 
 
 class CommandGuard:
-    """Checks the commands that arrive from other nodes.
+    """Validates the commands that arrive from other nodes.
 
     Args:
-        on_foreign: Called with a member that has proposed a command in another member's session.
-            If it is None, members can't be told apart, so such proposals are allowed.
-        lacks_log: Returns whether a node announces that it has no log, so that others send its
-            commands.
+        on_foreign: Called with any member that proposes a command in another member's session. Pass
+            None if members have no individual credentials, which allows such proposals.
+        lacks_log: Returns whether a node has announced that it holds no log, in which case other
+            members submit commands on its behalf.
     """
 
     def __init__(
@@ -36,10 +36,10 @@ class CommandGuard:
         self._lacks_log = lacks_log
 
     def filter_proposal(self, message: ProposeRequest, sender: NodeId) -> ProposeRequest:
-        """Return a member's proposal without the commands of other members' sessions.
+        """Strip any commands that belong to other members' sessions from a proposal.
 
         Raises:
-            RemoteProtocolError: If it contains a command that only a leader may append.
+            RemoteProtocolError: If it contains a command that only the leader may append.
         """
         if any(map(is_reserved, message.data)):
             raise RemoteProtocolError("expected commands of clients, found one of the leader")
@@ -52,11 +52,12 @@ class CommandGuard:
         return ProposeRequest(message.term, own)
 
     def decode_forwarded(self, data: bytes, sender: NodeId) -> LogCommand:
-        """Decode a command that this node is asked to submit for another one.
+        """Decode a command that another node has asked this one to submit.
 
         Raises:
-            RejectedError: Only the leader itself may append this command, or it belongs to the
-                session of a third node. That node could then not use its session any more.
+            RejectedError: If only the leader may append the command, or if it belongs to a third
+                node's
+                session, which it would render unusable.
         """
         if is_reserved(data):
             raise RejectedError("expected a command of a client, found one of the leader")
@@ -68,10 +69,11 @@ class CommandGuard:
         return command
 
     def _may_propose(self, data: bytes, sender: NodeId) -> bool:
-        """Return whether a command belongs to a session of its sender, or of a node without a log.
+        """Return whether a command's session belongs to its sender or to a node without a log.
 
-        Clients and observers send their commands to any member. An observer already belongs to the
-        group while it waits for room on its disk, where its log will begin.
+        Clients and observers submit commands through any member. An observer can already be in the
+        Raft
+        configuration while it is still waiting for disk space to create its log.
         """
         command = decode_command(data)
         sessions, owners = [SessionId(command.session)], []

@@ -1,4 +1,4 @@
-"""Repeats a write until a full disk has room."""
+"""Retries a write until a full disk has free space again."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from microos.errors import StorageError
 T = TypeVar("T")
 
 RETRY_DELAY = 1.0
-"""Between two tries on a full disk [s]."""
+"""Seconds between write attempts on a full disk."""
 
 
 async def retry_while_full(
@@ -20,10 +20,10 @@ async def retry_while_full(
     work: Callable[[], Awaitable[T]],
     on_note: Callable[[DiskFull | DiskWritable], None],
 ) -> T:
-    """Return the result of `work`, repeating it while the disk is full.
+    """Return the result of `work`, retrying for as long as the disk is full.
 
     Raises:
-        StorageError: Anything but `full`.
+        StorageError: For any reason other than `full`.
     """
     was_full = False
     while True:

@@ -1,22 +1,22 @@
-"""Runs a node's Raft core, and carries out its effects.
+"""Runs a node's Raft core and carries out its effects.
 
-    frames, commands, reads ─▶ inbox ─┐          ┌▶ persist ──▶ write ──▶ Persisted ─▶ inbox
-    Persisted, Applied ───────────────┤── turn ──┤▶ messages ─▶ links
+    frames, commands, reads ─▶ inbox ─┐          ┌▶ persist ──▶ write ──▶ BatchPersisted ─▶ inbox
+    BatchPersisted, EntriesApplied ───┤── turn ──┤▶ messages ─▶ links
     deadline ─────────────────────────┘          ├▶ committed ▶ machines ─▶ results, events
-                                                 └▶ reads, notes
+                                                 └▶ reads, diagnostic events
 
 The driver has three parts: `inbox.py` queues the core's input, `requests.py` holds the commands and
 reads that tasks are waiting for, and `storage.py` writes the log and the snapshots.
 
-A turn drains the whole inbox before it looks at the clock. So a node that was paused reads
-its messages before it suspects a member, and all commands of a turn become one batch of
-entries, one message per follower and one write.
+Each turn drains the whole inbox before it checks any timers, so a node that was paused reads its
+messages before it suspects anyone. This also gives us group commit: all commands in a turn become
+one batch of entries, one message per follower and one disk write.
 
-A follower learns a new commit index with the next entries. Only if there are none, it gets a
-message of its own (`announce`). Many callers send the next command when the last one is answered.
+The commit index is piggybacked on the next entries, because many callers submit another command as
+soon as the previous one completes. It gets a message of its own (`announce`) only if none follow.
 
-Two tasks call `turn` and `write_queued`. The simulator's fast layer calls them from its event
-heap (`tests/sim/member.py`): there, only the methods under "Scheduling" differ.
+Two tasks call `turn` and `write_queued`. The simulator's `cores` layer calls them from its event
+heap instead (`tests/sim/member.py`), and overrides only the methods under "Scheduling".
 """
 
 from __future__ import annotations
@@ -68,12 +68,13 @@ from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import RaftSettings
 
 CALLER_STEPS = 3
-"""Steps of the event loop in which a caller that was answered can send its next command. A block
-that gets a lock and releases it again needs three."""
+"""Event loop iterations to wait for a caller to follow a result with its next command. Acquiring
+and then releasing a lock takes three.
+"""
 
 
 class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
-    """This node cannot restore a snapshot that its leader has sent. It keeps its own state."""
+    """This node couldn't restore a snapshot from its leader, and has kept its own state."""
 
     _logged_as = ("warning", "snapshot_refused")
 
@@ -82,12 +83,12 @@ class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
 
 
 class RaftDriver:
-    """Runs the turns of one member's Raft core, and carries out their effects.
+    """Runs one member's Raft core turn by turn, and carries out the effects.
 
     Args:
         send_snapshot: Transfers a snapshot to a node, and returns whether it arrived.
-        on_event: Called with the machine's number and the event, in log order.
-        why_undecided: See `RaftRequests`.
+        on_event: Called with the state machine's number and the event, in log order.
+        explain_unavailability: See `RaftRequests`.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class RaftDriver:
         self._is_turn_due = True
         self._is_writing = False
         self._is_awake = False
-        """Whether the current task takes the next turn, so that no other needs to be woken."""
+        """Whether the current task will take the next turn, so that no other needs to be woken."""
         self._work_wanted = trio.lowlevel.ParkingLot()
         self._progress = trio.Event()
         self._nursery: trio.Nursery
@@ -139,10 +140,10 @@ class RaftDriver:
     # Input.
 
     def arrived(self, snapshot: ReceivedSnapshot) -> None:
-        """Handle a complete snapshot; it is refused while the disk has no room.
+        """Hand a fully received snapshot to the core, or drop it if the disk isn't writable.
 
         Raises:
-            RemoteProtocolError: This node cannot restore it.
+            RemoteProtocolError: If this node can't restore the snapshot.
         """
         try:
             self._machines.check_snapshot(snapshot.message.mark, snapshot.chunks)
@@ -156,11 +157,11 @@ class RaftDriver:
     # Requests.
 
     def evidence(self, node_id: NodeId, rank: int) -> None:
-        """Handle proof that the process of `node` has ended: if it led, stand for election.
+        """React to proof that a node's process has exited, by campaigning if it was the leader.
 
         Args:
-            rank: Place of this node among the remaining voters [0..]. It delays the election,
-                so that they do not all stand at once.
+            rank: This node's zero-based position among the remaining voters, which staggers their
+                campaigns to avoid a split vote.
         """
 
         def campaign() -> None:
@@ -173,18 +174,20 @@ class RaftDriver:
             self._clock.call_at(self._clock.now() + 0.005 * rank, campaign)
 
     def change(self, change: ConfigurationChange) -> object:
-        """Propose a change of the configuration; return Raft's answer."""
+        """Propose a configuration change, and return the core's verdict."""
         outcome = self.raft.change(change, self._clock.now())
         self._want_turn()
         return outcome
 
     def transfer(self, to: NodeId) -> None:
-        """Transfer the leadership to a voter, if this node leads."""
+        """Transfer leadership to another voter, if this node is the leader."""
         self.raft.transfer(to, self._clock.now())
         self._want_turn()
 
     async def end(self) -> None:
-        """Close the log and answer all that wait, after `run` has ended: the epoch is over."""
+        """Wake all waiters and close the log. Call this after `run` exits at the end of an
+        epoch.
+        """
         self.requests.wake_all()
         await self.storage.close()
 
@@ -192,12 +195,12 @@ class RaftDriver:
 
     @property
     def hears_leader(self) -> bool:
-        """Whether this member leads, or has heard its leader just now."""
+        """Whether this member is the leader or has recently heard from it."""
         return self.raft.hears_leader(self._clock.now())
 
     @property
     def cluster_version(self) -> int:
-        """The feature level of the cluster."""
+        """The cluster version, as applied on this node."""
         return self._machines.cluster_version
 
     async def wait_progress(self) -> None:
@@ -211,7 +214,7 @@ class RaftDriver:
     # Scheduling.
 
     async def run(self) -> None:
-        """Take part until cancelled, or until the storage has failed."""
+        """Participate in the group until cancelled, or until the storage fails."""
         self._check_level()
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -221,15 +224,16 @@ class RaftDriver:
             nursery.start_soon(self._work)
 
     async def _work(self) -> None:
-        """Take turns, and write what they hand out, until the storage has failed.
+        """Take turns and persist their output, until the storage fails.
 
-        Two tasks do this. While one writes, the other takes the next turns. So a batch does not
-        wait until another task has woken up, neither before the write nor after it.
+        Two tasks run this loop, so that one can keep taking turns while the other is writing. A
+        batch
+        therefore never has to wait for another task to wake up, either before or after its write.
         """
         while self.storage.status != "failed":
             if self._is_turn_due:
                 self._take_turn()
-                if self._is_turn_due:  # A long log is applied in many turns.
+                if self._is_turn_due:  # Applying a long log takes many turns.
                     await trio.lowlevel.checkpoint()
             elif self._announcements and not self._has_answered:
                 self.announce()
@@ -249,14 +253,14 @@ class RaftDriver:
         self._nursery.cancel_scope.cancel()
 
     def _want_turn(self) -> None:
-        """Let `turn` be called soon."""
+        """Schedule a call to `turn`."""
         if not self._is_turn_due:
             self._is_turn_due = True
             if not self._is_awake:
                 self._work_wanted.unpark()
 
     def _wake(self) -> None:
-        """Take the turn that a deadline requires, in the task of the timer."""
+        """Take a turn directly in the timer's task when a deadline expires."""
         if not self._is_turn_due:
             self._take_turn()
             if self.storage.unwritten or self._announcements:
@@ -268,7 +272,9 @@ class RaftDriver:
         self._alarm.moved()
 
     def announce(self) -> None:
-        """Send the commit index to the followers that got no entries with it meanwhile."""
+        """Send the commit index to the followers that haven't since received it with new
+        entries.
+        """
         announcements, self._announcements = self._announcements, {}
         for node_id, message in announcements.items():
             self._dispatch(node_id, message)
@@ -276,11 +282,11 @@ class RaftDriver:
     # One turn.
 
     def turn(self) -> None:
-        """Handle the inbox and all that is due, and carry out the effects."""
+        """Process the inbox and any expired timers, and carry out the effects."""
         now = self._clock.now()
         self.inbox.drain(now)
         if self.storage.compaction is not None:
-            self.storage.compact()  # Only now does the core know that those entries are applied.
+            self.storage.compact()  # The core has only just learned that those entries are applied.
         self.requests.propose(now)
         self.requests.retry_reads(now)
         self.raft.wake(now)
@@ -289,7 +295,7 @@ class RaftDriver:
 
     @property
     def deadline(self) -> float:
-        """When the next turn is due on the node's clock, unless something arrives earlier."""
+        """When the next turn is due on the node's clock, unless input arrives sooner."""
         return self.requests.next_retry(self.raft.deadline)
 
     def _perform(self, effects: RaftEffects) -> None:
@@ -297,7 +303,7 @@ class RaftDriver:
             self._persist(effects.persist)
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
-                # A probe has no commit index. It is sent now, because the leader needs the answer.
+                # Probes carry no commit index and can't be deferred: the leader needs the response.
                 if effects.committed and message.commit and not message.entries:
                     self._announcements[node_id] = message
                     continue
@@ -328,7 +334,7 @@ class RaftDriver:
         if isinstance(message, InstallSnapshot):
             self._nursery.start_soon(self._transfer, node_id, message)
             return
-        if message != self._last_sent[0]:  # Followers often get equal messages.
+        if message != self._last_sent[0]:  # Consecutive followers often get identical messages.
             self._last_sent = message, pack_for_epoch(self._machines.epoch, encode(message))
         if not self._send(node_id, Channel.RAFT, self._last_sent[1]):
             self.inbox.post(PeerUnreachable(node_id))
@@ -356,7 +362,7 @@ class RaftDriver:
         self.storage.snapshot_if_due()
 
     def _check_level(self) -> None:
-        """End this member if the next commands may be newer than this version of microos."""
+        """Stop this member if later commands may be too new for this version of microos."""
         cluster_version = self._machines.cluster_version
         if cluster_version > CLUSTER_VERSION:
             self._end(
@@ -373,7 +379,9 @@ class RaftDriver:
     # Storage.
 
     async def write_queued(self) -> None:
-        """Write the queued batches and report them to the core; errors as in `RaftStorage`."""
+        """Write the queued batches and report them to the core. Raises the same as
+        `RaftStorage`.
+        """
         batches = await self.storage.write_queued()
         self._is_awake = True
         for batch in batches:
@@ -381,7 +389,9 @@ class RaftDriver:
         self._is_awake = False
 
     def _end(self, error: Exception) -> None:
-        """End this member: it must not promise anything more."""
+        """Stop this member permanently, because it can no longer keep any promises that it
+        makes.
+        """
         why = str(error)
         if self._machines.cluster_version <= CLUSTER_VERSION:
             why = f"the storage has failed; repair it and restart the node: {why}"

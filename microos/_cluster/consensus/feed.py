@@ -11,19 +11,21 @@ from microos._base.types import Index, NodeId
 from microos.raft.entry import RaftEntry, SnapshotMark
 
 FEED = "microos.feed"
-"""Endpoint of members: answers `FeedRequest` with a stream of `FeedSnapshotChunk` and `FeedEntries`."""
+"""The endpoint that responds to a `FeedRequest` with a stream of `FeedResponse` messages."""
 
 COMMIT = "microos.commit"
-"""Endpoint of members: commits a command of a client, and answers with `CommitResponse`."""
+"""The endpoint that commits a client's command and returns a `CommitResponse`."""
 
 BARRIER = "microos.barrier"
-"""Endpoint of members: the index up to which everything is committed now (read index)."""
+"""The endpoint that returns a read index, which covers everything committed so far."""
 
 PROBE = "microos.probe"
-"""Endpoint of members: like `BARRIER`, but reuses a confirmation for `PROBE_AGE` seconds."""
+"""Like `BARRIER`, but reuses a confirmation for `PROBE_AGE` seconds."""
 
 MEMBER_TIMEOUT = 2.0
-"""A member that is not in the group, has no leader or does not answer for so long is left [s]."""
+"""Seconds before a follower abandons a member that is unresponsive, leaderless or not in the
+group.
+"""
 
 PROBE_AGE = 1.0
 """Seconds for which all probes of a member share one read barrier, so that the leader's load
@@ -35,18 +37,20 @@ _Position = Annotated[Index, msgspec.Meta(ge=0)]
 
 
 class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The position of a client: the stream continues there if the member has the next entries."""
+    """Asks to resume the stream at a position, which works if the member still has the entries."""
 
     cluster: _Cluster = b""
-    """Its id; empty if the client has no state."""
+    """The cluster ID, or empty if the client has no state yet."""
     epoch: _Epoch = 0
     index: _Position = Index(0)
     needs_all: bool = False
-    """The group has taken this node. It gets the state of all machines, and the stream ends."""
+    """Set by a node that was added to the group. It gets every machine's state, and the stream
+    ends.
+    """
 
 
 class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A part of a snapshot."""
+    """One chunk of a snapshot."""
 
     cluster: _Cluster
     epoch: _Epoch
@@ -54,22 +58,22 @@ class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
     data: bytes
     is_last: bool
     mark: SnapshotMark | None = None
-    """With the last chunk of the state of all machines."""
+    """Set on the last chunk of a full snapshot (see `needs_all`)."""
 
 
 class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The next entries, which the member has applied."""
+    """The next entries that the member has applied."""
 
     leader: NodeId
-    """Empty if there is none."""
+    """Empty if there is no leader."""
     entries: tuple[RaftEntry, ...]
 
 
 class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The answer of `COMMIT`."""
+    """The response from `COMMIT`."""
 
     index: Index
-    """The client has the effects of the command once it has applied this entry."""
+    """The client sees the command's effects once it has applied this entry."""
     result: bytes
 
 

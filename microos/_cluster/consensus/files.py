@@ -1,15 +1,15 @@
-"""The files of one node: its identity, its cluster, its Raft log and snapshot.
+"""A node's persistent state: its identity, cluster, Raft log and snapshot.
 
-    load ─▶ is a cluster known? ── no ─▶ the node joins or creates one ▶ join ─┐
-                     │ yes                                                     ▼
-                     └────▶ recover; a damaged log is set aside ─────▶ OpenLog ─▶ replay
+    load ─▶ is a cluster known? ── no ─▶ join or bootstrap one ─▶ join ─┐
+                     │ yes                                              ▼
+                     └────▶ recover, quarantining a corrupt log ───▶ OpenLog ─▶ replay
 
-A cluster that is recovered or restored begins a new epoch. The files of the earlier one are set
-aside, and the node keeps its id: the new group has no votes of the old one.
+Recovering or restoring a cluster starts a new epoch. The previous epoch's files are set aside, and
+the node can keep its ID because no votes carry over to the new group.
 
-A damaged log is never repaired by cutting it, because the part that is cut off may hold
-acknowledged votes and entries. Its files are set aside, and the node returns under a new id
-as a learner. The group replaces the old id later.
+A corrupt log is never repaired by truncation, because the lost part may contain acknowledged votes
+and entries. Instead, its files are quarantined and the node rejoins as a learner under a new ID.
+The group later replaces the old ID.
 """
 
 from collections.abc import Sequence
@@ -49,25 +49,27 @@ from microos.raft.log import RaftLog
 from microos.raft.machine import StateMachine
 
 CLUSTER_FILE = "cluster"
-"""Small file with the cluster that this node belongs to."""
+"""The name of the file that records which cluster this node belongs to."""
 
 FIRST_STATE = "first-state"
-"""Snapshot with which this node begins a new epoch. It is removed once the log refers to a copy."""
+"""The file with the initial snapshot of a new epoch. It is removed once the log refers to a
+copy.
+"""
 
 REPLAY_BATCH = 16
-"""Entries replayed before other tasks of the process run."""
+"""How many entries to replay before yielding to other tasks."""
 
 
 class OpenLog(msgspec.Struct):
-    """A recovered log and the snapshot that it begins with."""
+    """A recovered log and the snapshot that it starts from."""
 
     epoch: int
-    """Of the cluster."""
+    """The cluster epoch."""
     wal: WriteAheadLog
     log: RaftLog
     hard_state: HardState
     snapshot: tuple[bytes, ...]
-    """State of the replicated machines at `log.mark`; empty without one, and after `replay`."""
+    """The machines' state at `log.mark`. Empty if there is no snapshot, and cleared by `replay`."""
 
 
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
@@ -75,24 +77,24 @@ _decode_remembered: Decoder[MemberFile] = Decoder(MemberFile)
 
 
 class NodeFiles:
-    """The files of one node."""
+    """Manages the files in one node's data directory."""
 
     def __init__(self, runtime: Runtime, identity: DirectoryIdentity) -> None:
         self._runtime = runtime
         self._disk = runtime.disk
         self.identity = identity
         self.quarantined = ""
-        """Why the log was set aside; empty if it was not."""
+        """Why the log was quarantined, or an empty string if it wasn't."""
 
     @classmethod
     async def load(cls, runtime: Runtime, label: str) -> "Files":
-        """Return the files of this node; create an identity if there is none.
+        """Load this node's identity, creating one if necessary.
 
         Args:
-            label: The cluster's label, from the settings.
+            label: The cluster label from the settings.
 
         Raises:
-            StorageError: The directory belongs to another cluster, or cannot be read.
+            StorageError: If the directory belongs to another cluster or can't be read.
         """
         found = await load_identity(runtime.disk)
         if found is None:
@@ -116,14 +118,16 @@ class NodeFiles:
             return None
 
     async def recover(self) -> OpenLog | None:
-        """Open the log of a node that knows its cluster; set a damaged log aside."""
+        """Open the log if this node already belongs to a cluster, quarantining it if it's
+        corrupt.
+        """
         identity = self.identity
         if not identity.cluster:
             return None
         data = await read_small(self._disk, CLUSTER_FILE)
         cluster = InitialCluster(id=identity.cluster, epoch=identity.epoch)
         if data is not None and (saved := _decode_cluster(data)).epoch == identity.epoch:
-            cluster = saved  # Else `join` was interrupted before it saved the identity.
+            cluster = saved  # Otherwise `join` was interrupted before it saved the identity.
         try:
             return await self._open_log(cluster)
         except CorruptionError as error:
@@ -137,8 +141,8 @@ class NodeFiles:
             return await self._open_log(cluster)
 
     async def join(self, cluster: InitialCluster) -> OpenLog:
-        """Record the cluster that this node belongs to from now on, and begin its log."""
-        # The cluster first: a crash after the identity is saved must not lose its voters.
+        """Record that this node now belongs to `cluster`, and open its log."""
+        # Write the cluster first, so that a crash after saving the identity can't lose the voters.
         await write_small(self._disk, CLUSTER_FILE, encode(cluster))
         self.identity = msgspec.structs.replace(
             self.identity, cluster=cluster.id, epoch=cluster.epoch
@@ -149,9 +153,9 @@ class NodeFiles:
     async def begin_log(
         self, cluster: InitialCluster, mark: SnapshotMark, state: Sequence[bytes]
     ) -> OpenLog:
-        """Begin the log of a node that was an observer, with the state of a member.
+        """Create a log for a former observer, starting from another member's state.
 
-        An earlier log is replaced. Its term and vote stay valid.
+        This replaces any earlier log, but preserves its term and vote.
         """
         log = await self.join(cluster)
         before = log.hard_state
@@ -161,9 +165,9 @@ class NodeFiles:
         return OpenLog(cluster.epoch, log.wal, RaftLog((), mark), hard_state, tuple(state))
 
     async def begin_epoch(self, epoch: int, machines: CompositeMachine) -> OpenLog:
-        """Begin a new epoch of the cluster, with this state and this node as the only voter.
+        """Start a new cluster epoch from the given state, with this node as the only voter.
 
-        A crash leaves either the old epoch or the new one.
+        This is atomic: a crash leaves either the old epoch or the new one.
         """
         voters = (self.identity.node_id,)
         configuration = machines.configuration = Configuration(voters=voters)
@@ -174,7 +178,7 @@ class NodeFiles:
         return await self.join(InitialCluster(self.identity.cluster, epoch, voters))
 
     async def _open_log(self, cluster: InitialCluster) -> OpenLog:
-        """Recover the log; one of the first voters begins it with a snapshot."""
+        """Open the log, seeding it with a snapshot if this node is one of the initial voters."""
         if cluster.epoch > 1:
             await set_aside_older(self._disk, self.identity)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
@@ -194,7 +198,9 @@ class NodeFiles:
     async def _begin(
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
     ) -> None:
-        """Let a log begin with a state. Close it after an error, because the caller tries again."""
+        """Seed a log with a snapshot. On error, close the log, because the caller will reopen
+        it.
+        """
         try:
             await write_snapshot(self._disk, mark, state)
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
@@ -203,7 +209,7 @@ class NodeFiles:
             raise
 
     async def _first_state(self, cluster: InitialCluster) -> tuple[SnapshotMark, tuple[bytes, ...]]:
-        """Return the state with which the log of a first voter begins."""
+        """Return the snapshot that an initial voter's log starts from."""
         if cluster.epoch > 1:
             with wrap_os_errors(FIRST_STATE):
                 data = await read_file(self._disk, FIRST_STATE)
@@ -220,15 +226,16 @@ def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> D
 
 
 async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMachine:
-    """Return the replicated machines with the snapshot and all committed entries applied.
+    """Restore the snapshot, apply all committed entries, and return the state machines.
 
-    Call it before the node takes part: in a running node, a long replay delays heartbeats.
-    Events of the machines are dropped, because they happened before the restart.
+    Call this before the node joins the group, because a long replay would delay heartbeats. Any
+    events
+    from the machines are discarded, since they happened before the restart.
     """
     state = CompositeMachine(log.epoch, machines)
     if log.snapshot:
         state.restore(log.snapshot)
-        log.snapshot = ()  # It may be large, and the running node keeps `log`.
+        log.snapshot = ()  # It may be large, and the running node holds on to `log`.
     committed = min(log.hard_state.commit, log.log.last_index)
     for entry in log.log.slice(Index(state.applied + 1), committed):
         state.apply(entry)

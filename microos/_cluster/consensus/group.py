@@ -1,8 +1,8 @@
-"""This node's part in the Raft group: consensus, its sessions, and the leader's duties.
+"""A member's part in the Raft group: consensus, sessions, and the leader's duties.
 
-recovered log ─▶ Raft core ─▶ Consensus ◀─▶ Sessions
+recovered log ─▶ Raft core ─▶ RaftDriver ◀─▶ SessionManager
                                   ▲
-                                  └─ AutopilotDriver (on the leader: chooses the voters)
+                                  └─ AutopilotDriver (chooses the voters, on the leader)
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ class RaftStatus(NamedTuple):
 
 
 class MemberGroup:
-    """The Raft group, on a node that holds the log.
+    """The Raft group, as seen from a node that holds the log.
 
     Args:
-        machines: The replicated machines, with all committed entries of `log` applied.
-        caught_up: Set once this node has applied the old entries, whose events aren't news.
+        machines: The state machines, with all committed entries of `log` applied.
+        caught_up: Set once this node has applied the backlog of entries, whose events are stale.
         sessions: This node's sessions, if it was an observer until now.
     """
 
@@ -122,18 +122,19 @@ class MemberGroup:
         )
 
     async def run(self) -> None:
-        """Take part until cancelled, or until this node's storage has failed."""
+        """Participate in the group until cancelled, or until this node's storage fails."""
         async with trio.open_nursery() as nursery:
-            # A single voter leads at once, and then starts tasks of `sessions`.
+            # A sole voter becomes leader immediately, so the sessions' nursery must exist first.
             await nursery.start(self.sessions.run)
             nursery.start_soon(self._autopilot.run)
             await self.consensus.run()
             nursery.cancel_scope.cancel()
 
     async def wait_caught_up(self) -> None:
-        """Wait until this node is in the group and has applied what was committed before.
+        """Wait until this node is in the group and has applied everything committed earlier.
 
-        By then a returning voter votes again: it is still a voter, and answers the leader.
+        By then, a restarted voter counts toward the quorum again, because it is responding to the
+        leader.
         """
         while True:
             if self._is_member():
@@ -142,7 +143,7 @@ class MemberGroup:
                     await self._requests.barrier(self._clock.now() + timeout)
                 except NoQuorumError:
                     continue
-                # Entries applied since then may have removed a node that was away for long.
+                # The entries just applied may have removed this node, if it was away for long.
                 if self._is_member():
                     return
             else:
@@ -158,7 +159,7 @@ class MemberGroup:
 
     @property
     def storage(self) -> Storage:
-        """Whether the disk of this node accepts writes."""
+        """Whether this node's disk is writable, full or failed."""
         return self.consensus.storage.status
 
     def leads(self) -> bool:
@@ -166,7 +167,7 @@ class MemberGroup:
         return self._requests.leads()
 
     def reason(self) -> str:
-        """Say in one sentence why nothing can be committed, or that it can."""
+        """Return a one-sentence explanation of why a command might not commit."""
         return self._requests.reason()
 
     def status(self) -> RaftStatus:
@@ -176,7 +177,7 @@ class MemberGroup:
         )
 
     async def barrier(self, deadline: float) -> Index:
-        """Wait until all that was committed before the call is applied here."""
+        """Wait until this node has applied everything that was committed before the call."""
         await self._reads.acquire(deadline)
         try:
             return await self._requests.barrier(deadline)
@@ -184,7 +185,7 @@ class MemberGroup:
             self._reads.release()
 
     async def submit_for_another(self, call: IncomingCall) -> bytes:
-        """Commit the encoded command in the body of another node's call."""
+        """Commit a command that another node has forwarded."""
         command = self._guard.decode_forwarded(call.body, call.caller)
         return await self._requests.submit(command, call.deadline)
 

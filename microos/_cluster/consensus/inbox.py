@@ -1,4 +1,4 @@
-"""Validates and queues the input of the Raft core between two turns of its driver."""
+"""Validates and queues the Raft core's input between turns of its driver."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from microos.raft.messages import (
 )
 
 NOBODY = NodeId("")
-"""Sender of the events that the node reports to its own core."""
+"""The sender of local events."""
 
 
 @dataclass(eq=False, repr=False)
@@ -45,11 +45,12 @@ class RaftInbox:
         self._heard: dict[NodeId, float] = {}
 
     def receive(self, body: bytes, sender: NodeId) -> None:
-        """Handle one frame of the Raft channel. Those of other cluster epochs are ignored.
+        """Handle a frame from the Raft channel, ignoring it if it belongs to another cluster epoch.
 
         Raises:
-            RemoteProtocolError: The bytes are not a Raft message, or a proposal contains a command
-                that only a leader may append.
+            RemoteProtocolError: If the frame isn't a Raft message, or proposes a command that only
+                the
+                leader may append.
         """
         epoch, data = unpack_epoch(body)
         if epoch != self._machines.epoch:
@@ -62,14 +63,16 @@ class RaftInbox:
             self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in group}
         self._heard[sender] = self._clock.now()
         if isinstance(message, InstallSnapshot):
-            return  # Accepted only with its data, by `Consensus.arrived`.
+            return  # `RaftDriver` posts it once the snapshot's data has arrived.
         if isinstance(message, HeartbeatResponse | AppendResponse):
             self.pass_on(message, sender)
         else:
             self.post(message, sender)
 
     def pass_on(self, item: Event, sender: NodeId = NOBODY) -> None:
-        """Handle an event that often has no effect. It needs a turn only if it has one."""
+        """Deliver an event straight to the core if possible, and take a turn only if it has
+        effects.
+        """
         if self._queue or self._storage.status == "failed":
             self.post(item, sender)
             return
@@ -92,7 +95,7 @@ class RaftInbox:
             self._raft.receive(item, sender, now)
 
     def last_contact(self, node_id: NodeId) -> float | None:
-        """Return when the last Raft message of a member arrived, on this node's clock."""
+        """Return when a member's last Raft message arrived, on this node's clock."""
         return self._heard.get(node_id)
 
     def statistics(self) -> QueueStatistics:

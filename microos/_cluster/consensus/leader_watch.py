@@ -1,7 +1,7 @@
 """Starts an election early when the leader's process has provably exited.
 
-A lost link proves nothing by itself, but a refused connection or a new boot id at the same address
-does. A voter then needn't wait for its election timeout.
+A lost link proves nothing by itself, but a refused connection or a new boot ID at the same address
+does. In that case, a voter doesn't have to wait for its election timeout.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The replicated log as features use it, whatever this node's role in the Raft group is.
+"""The interface that features use to reach the Raft log, whatever this node's role is.
 
-The group behind it changes over time (`role.py`): there is none until the node knows its cluster,
-then a `MemberGroup` on a node that holds the log, or a `ClientGroup` on a client or an observer.
+The group behind it changes over time (`role.py`). There is none until the node has a cluster, and
+after that it is a `MemberGroup` if the node holds the log, or a `ClientGroup` if it doesn't.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class ReplicatedLog:
             "Time to commit a change of config, locks or the ring.",
         )
         self._volatile: tuple[object, object, list[str]] = None, None, []
-        """The latest result of `volatile_majority`, after the inputs that it was computed from."""
+        """The cached inputs and result of `volatile_majority`."""
         self.group: MemberGroup | ClientGroup | None = None
         self.joined = trio.Event()
         """Set once `group` can be used. Each cluster epoch has a new event."""
@@ -96,13 +96,13 @@ class ReplicatedLog:
         """Commit an encoded command exactly once, and return its encoded result or rejection.
 
         Args:
-            session: The session that owns the command; this node's shared one by default.
-            at_leader: Let the leader return the result, which works while this node's disk is full.
+            session: The session that owns the command. Defaults to this node's shared session.
+            at_leader: Get the result from the leader, which works even if this node's disk is full.
 
         Raises:
-            NoQuorumError: If it wasn't submitted, because no leader was known by the deadline.
-            UncertainError: If it was submitted without a response in time. It may still commit.
-            OverloadedError: If earlier commands left no room until the deadline.
+            NoQuorumError: If no leader was known by the deadline, so the command was never sent.
+            UncertainError: If the command was sent but timed out. It may still commit.
+            OverloadedError: If the command queue stayed full until the deadline.
             LimitError: If the command is too large, or the node's disk is full.
         """
         deadline = self._clock.now() + timeout
@@ -163,10 +163,10 @@ class ReplicatedLog:
             raise NoQuorumError("no node with a log is available")
 
     async def wait_joined(self, deadline: float) -> MemberGroup | ClientGroup:
-        """Return the group once this node knows its cluster.
+        """Wait until this node has a cluster, and return its group.
 
         Raises:
-            NoQuorumError: If it doesn't by the deadline, or the node has stopped.
+            NoQuorumError: If the deadline passes first, or the node has stopped.
         """
         if self.is_closed:
             raise NoQuorumError(
@@ -189,7 +189,7 @@ class ReplicatedLog:
             raise UnavailableError(f"node {self._local.name!r} has no copy of the log; {advice}")
         return group
 
-    # This node's place in the group.
+    # This node's role in the group.
 
     @property
     def is_local(self) -> bool:
@@ -276,11 +276,11 @@ class ReplicatedLog:
 
     @property
     def cluster_version(self) -> int:
-        """The feature level of the cluster."""
+        """The cluster version, as applied on this node."""
         return self.group.machines.cluster_version if self.group is not None else 1
 
     def older_than(self, cluster_version: int) -> tuple[str, ...]:
-        """Return the names of the members that don't support a feature level."""
+        """Return the names of the members that don't support `cluster_version`."""
         if self.group is None:
             return ()
         views, names = self._members.adverts.group(), names_of(self._members.all())
@@ -292,14 +292,15 @@ class ReplicatedLog:
         )
 
     def require_cluster_version(self, cluster_version: int, what: str) -> None:
-        """Reject a command or a message that some members may not understand.
+        """Guard a command or message that older members might not understand.
 
         Args:
-            level: The feature level that introduced it (`raft/sessions.py`).
-            what: Its name, as the subject of an error message.
+            cluster_version: The version that introduced it (see `raft/sessions.py`).
+            what: Its name, which becomes the subject of the error message.
 
         Raises:
-            UnavailableError: If the cluster has a lower level. The message names the members.
+            UnavailableError: If the cluster version is lower. The message names the outdated
+                members.
         """
         if self.cluster_version < cluster_version:
             older = ", ".join(self.older_than(cluster_version))

@@ -31,9 +31,10 @@ class MachineRegistry:
         """Add a replicated state machine.
 
         Args:
-            on_event: Receives its events on this node, in log order.
-            members_only: Clients and observers don't hold it, and read it through a `Query`
-                (`queries.py`). Its results must not contain the state either.
+            on_event: Called with the machine's events on this node, in log order.
+            members_only: If true, clients and observers don't replicate the machine and read it
+                through
+                a `MemberQuery` instead. Its command results must not expose the state either.
         """
         if members_only:
             self.members_only[machine.number] = None

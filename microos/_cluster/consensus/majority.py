@@ -1,9 +1,9 @@
-"""Explains why the Raft group cannot decide, for the status, the log and errors.
+"""Explains why the Raft group is unavailable, for status output, logs and error messages.
 
-a leader is known                       ─▶ it has not answered
-enough voters are alive and can write   ─▶ they have no leader yet
-too many are missing                    ─▶ their names and addresses
-most have returned without their data   ─▶ the majority is lost: `microos-node recover`
+a leader is known                       ─▶ it hasn't responded
+enough voters are alive and writable    ─▶ they haven't elected a leader yet
+too many voters are missing             ─▶ their names and addresses
+most have restarted without their data  ─▶ the majority is lost: `microos-node recover`
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,11 +23,11 @@ def explain_unavailability(
     group: Mapping[NodeId, MemberHealth],
     former: Sequence[SavedMember],
 ) -> str:
-    """Say in one sentence why the group has not answered, and what helps.
+    """Describe why the group hasn't responded, and what to do about it.
 
     Args:
-        group: The members, as the autopilot sees them.
-        former: The members known before this node was started.
+        group: The autopilot's view of the members.
+        former: The members that this node knew before it restarted.
     """
     known: dict[NodeId, GossipMember | SavedMember] = {member.node_id: member for member in former}
     known |= {member.node_id: member for member in members}
@@ -54,7 +54,7 @@ def explain_unavailability(
         return "; ".join(texts)
 
     missing = [node_id for node_id in voters if node_id not in able]
-    # A process without its data is a new member with the old name.
+    # A process that restarts without its data is a new member with the old name.
     names = {member.name for member in members if member.state is MemberState.ALIVE}
     replaced = [
         node_id

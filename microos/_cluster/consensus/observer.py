@@ -1,20 +1,20 @@
 """How a node uses the Raft group without belonging to it.
 
-    member ── Feed: a snapshot, then each applied entry ─▶ machines of the client ─▶ features
+    member ── feed: a snapshot, then each applied entry ─▶ the client's machines ─▶ features
            ◀── commands and read barriers ────────────────
 
-A client (`settings.client`) has no log and no vote. It holds the replicated state, so its features
-read config, locks and the ring locally, as on every node. It follows any one member: the state
-comes from there as a stream, and commands go there. If that member stops, lags, or has no leader,
-the client continues with another one, from the entry that it has reached.
+A client (`settings.client`) has no log and no vote, but it does hold the replicated state, so its
+features read config, locks and the ring locally, just as on any other node. It follows one member
+at a time, streaming state from it and sending commands to it. If that member stops, lags or loses
+its leader, the client fails over to another and resumes from the last entry it applied.
 
 An idle stream looks the same as a broken link. The client therefore probes its member every
 `PROBE_INTERVAL` seconds for an index that a majority has recently confirmed, and must have applied
-that index within `MEMBER_TIMEOUT`. Otherwise it reports its state as stale and moves on, so an
-outdated state goes unnoticed for at most `STALE_AFTER` seconds.
+that index within `MEMBER_TIMEOUT`. Otherwise it reports its state as stale and moves on, so
+staleness goes undetected for at most `STALE_AFTER` seconds.
 
-An observer does the same until the group takes it (`role.py`). Then it gets the whole state of a
-member, with which its own log begins.
+An observer behaves the same way until it is added to the group (`role.py`). It then fetches a full
+snapshot from a member and starts its own log from it.
 """
 
 from __future__ import annotations
@@ -64,35 +64,37 @@ from microos.raft.entry import LogCommand
 from microos.raft.sessions import CLUSTER_VERSION
 
 RETRY = 0.1
-"""Pause before another member is asked [s]."""
+"""Seconds to wait before retrying with another member."""
 
 PROBE_INTERVAL = 2.0
-"""Seconds between the starts of two probes of the followed member."""
+"""Seconds from the start of one probe to the start of the next."""
 
 STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
-"""Seconds after a change is committed by which a client either has it or knows that it is stale."""
+"""Within this many seconds of a commit, a client either has the change or knows it is stale."""
 
 AVOID = 30.0
-"""Seconds for which a client prefers other members to one that has failed it."""
+"""Seconds for which a client avoids a member after a failure."""
 
 CLUSTER_TIMEOUT = 10.0
-"""A client that no member has accepted for so long also accepts those of another cluster [s]."""
+"""Seconds without a usable member after which a client also accepts members of other clusters."""
 
 LOG_RETRY = 10.0
-"""An observer whose disk is full tries again after this time to begin a log [s]. Each time, it gets
-the whole state."""
+"""Seconds before an observer with a full disk retries creating its log. Each attempt transfers a
+full snapshot.
+"""
 
 
 class ClientGroup:
-    """The Raft group, as a client or an observer uses it. It has the interface of `Group`.
+    """The Raft group, as seen from a client or observer. It has the interface of `MemberGroup`.
 
     Args:
-        on_cluster: Called with the id of the cluster once it is known, and with an empty id if no
-            member of it is left.
-        sessions: Those of this node, if it was a member of the group.
-        begin_log: Called once the group has taken this node, with the whole state and its last
-            message. It returns whether `run` shall end; otherwise the disk is full. None for a
-            client, which never becomes a member.
+        on_cluster: Called with the cluster ID once it is known, and with an empty ID if none of the
+            cluster's members remain.
+        sessions: This node's sessions, if it was a member of the group until now.
+        begin_log: Called with the last chunk and the full snapshot once this node has been added to
+            the group. It returns True to make `run` exit, or False if the disk is full. Clients
+            pass
+            None, because they never join the group.
     """
 
     storage = "ok"
@@ -115,15 +117,15 @@ class ClientGroup:
         self._registry = registry = parts.machines
         self._begin_log = begin_log
         self._whole: tuple[FeedSnapshotChunk, list[bytes]] | None = None
-        """The state with which the log of this node begins."""
+        """The full snapshot that this node's log will start from."""
         self._log_after = -inf
-        """When this node may begin a log [s]."""
+        """The earliest time at which this node may try to create a log."""
         self._has_ended = False
         self._on_cluster = on_cluster
         self._cluster = b""
-        """Id of the cluster that the state comes from."""
+        """The ID of the cluster that the state came from."""
         self._belongs = False
-        """This client refuses members of other clusters."""
+        """Whether this client is pinned to its cluster, and so rejects members of others."""
         self.machines = CompositeMachine(
             1, [m for m in registry.all if m.number not in registry.members_only]
         )
@@ -134,9 +136,9 @@ class ClientGroup:
         self.requests = CancelScopes()
         """Requests to members that are cancelled once this client follows a different member."""
         self._needs_snapshot = True
-        """There is no state yet, or a faulty member has damaged it."""
+        """Whether the state is missing, or has been corrupted by a faulty member."""
         self.problem = ""
-        """Why the last member did not send it."""
+        """Why following the last member failed."""
         self._has_state = trio.Event()
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
@@ -147,7 +149,7 @@ class ClientGroup:
     # Following a member.
 
     async def run(self) -> None:
-        """Follow one member after the other, until cancelled or until the group takes this node."""
+        """Follow members, failing over as needed, until cancelled or added to the group."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sessions.run)
             followed_at = -inf
@@ -172,7 +174,8 @@ class ClientGroup:
                 if self.source is not None:
                     followed_at = self._clock.now()
                 self.source = None
-                if not self._is_taken:  # Else it renews the sessions of this node meanwhile.
+                # A node that is joining needs the leader to renew its sessions.
+                if not self._is_taken:
                     self.leader = None
                 if self._whole is not None and self._begin_log is not None:
                     whole, self._whole = self._whole, None
@@ -184,21 +187,21 @@ class ClientGroup:
 
     @property
     def _is_taken(self) -> bool:
-        """Whether the group has taken this observer, so that it needs a log."""
+        """Whether this observer has been added to the group, and should now create a log."""
         members = self.machines.configuration.members()
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
         return may_begin and not self._needs_snapshot and self._node in members
 
     def end(self) -> None:
-        """Answer all that wait, because this node has become a member of the group."""
+        """Wake all waiters, because this node has become a member of the group."""
         self._has_ended = True
         self._applied_moved.unpark_all()
 
     async def _follow(self, member: NodeId) -> None:
-        """Apply what a member sends, until its stream ends.
+        """Apply a member's feed until it ends.
 
         Raises:
-            MicroosError: It ended with an error.
+            MicroosError: If the feed fails.
         """
         # The first message of the stream may be too large for any timeout, so test the link first.
         began = self._clock.now()
@@ -241,9 +244,9 @@ class ClientGroup:
     async def _keep_probing(
         self, member: NodeId, began: float, feed: ItemReceiver[FeedResponse]
     ) -> None:
-        """End the feed once its member fails to prove that this client's state is current."""
+        """End the feed as soon as the member fails to confirm that our state is current."""
         while True:
-            # At a full second, an idle process wakes up anyway.
+            # Align with whole seconds, when an idle process wakes up anyway.
             await self._clock.sleep_until(next_second(began + PROBE_INTERVAL - 1.0))
             began = self._clock.now()
             if self.source is None:
@@ -318,17 +321,17 @@ class ClientGroup:
             )
 
     def _belong(self) -> None:
-        """Refuse members of other clusters from now on."""
+        """Pin this client to its current cluster."""
         if not self._belongs:
             self._belongs = True
             self._on_cluster(self._cluster)
 
     async def wait_caught_up(self) -> None:
-        """Wait until this client has the state of a member."""
+        """Wait until this client has received its first snapshot."""
         await self._has_state.wait()
 
     def members_changed(self) -> None:
-        """Look for a member, if there was none."""
+        """Wake `run` if it is waiting for a member to follow."""
         self._members_changed.set()
 
     # The interface that `SessionManager` and `ReplicatedLog` use.
@@ -344,13 +347,13 @@ class ClientGroup:
         return False
 
     async def submit(self, command: LogCommand, deadline: float) -> bytes:
-        """Commit one command through a member; return its result once it is applied here.
+        """Commit a command through a member, and return its result once it is applied locally.
 
-        It is repeated under the same (session, sequence), so it is applied once.
+        Retries reuse the same (session, sequence), so the command is applied at most once.
 
         Raises:
-            NoQuorumError: Nothing was changed.
-            UncertainError: It was sent and not answered in time; it may still commit.
+            NoQuorumError: If nothing was changed.
+            UncertainError: If the command was sent but timed out. It may still commit.
         """
         data, is_sent = encode(command), False
         full: list[NodeId | None] = []
@@ -383,10 +386,10 @@ class ClientGroup:
         return committed.result
 
     async def barrier(self, deadline: float) -> Index:
-        """Wait until everything committed before the call is applied here; return its last index.
+        """Wait until all earlier commits are applied locally, and return the read index.
 
         Raises:
-            NoQuorumError: No member confirmed it in time.
+            NoQuorumError: If no member confirms it in time.
         """
         while True:
             try:
@@ -401,7 +404,7 @@ class ClientGroup:
         return index
 
     async def _ask(self, endpoint: str, body: bytes, deadline: float) -> bytes:
-        """Call an endpoint of the member that this client follows."""
+        """Call an endpoint on the member that this client follows."""
         if self.source is None:
             raise UnavailableError(self.reason())
         self._in_flight += 1
@@ -412,13 +415,13 @@ class ClientGroup:
         except MicroosError as error:
             # A call that only waited behind this node's own calls says nothing about the member.
             if self._clock.now() >= patience and not isinstance(error, OverloadedError):
-                following.cancel()  # This member hangs, so follow another one.
+                following.cancel()  # This member is unresponsive, so follow another one.
             raise
         finally:
             self._in_flight -= 1
 
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
-        """Wait until an entry is applied here, so that reads see it; return whether it is."""
+        """Wait until an entry is visible to local reads, and return False on timeout."""
         following, patience = self._following, self._clock.now() + MEMBER_TIMEOUT
         while self.machines.applied < index:
             if self._has_ended:
@@ -435,7 +438,7 @@ class ClientGroup:
     # Status.
 
     def reason(self) -> str:
-        """Say in one sentence why nothing can be committed, or that it can."""
+        """Return a one-sentence explanation of why a command might not commit."""
         if self.source is not None:
             return f"member {self.source[:8]} did not answer"
         return f"no member sends the state to this node{self.problem and f' ({self.problem})'}"
@@ -446,5 +449,4 @@ class ClientGroup:
         return RaftStatus(role, 0, applied, applied, applied)
 
     def queues(self) -> Iterator[QueueStatistics]:
-        """Yield the queue of commands."""
         yield QueueStatistics("client.commands", self._in_flight, limits.RPC_CALLS_MAX, "wait", 0)

@@ -1,4 +1,4 @@
-"""The parts of the kernel on which the Raft group runs, in every role."""
+"""The kernel parts that the Raft group depends on in every role."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from microos._cluster.transport import NodeTransport
 
 
 class GroupParts(msgspec.Struct, frozen=True):
-    """What `Group` and `ClientGroup` are built from each time this node's role changes."""
+    """The dependencies of `MemberGroup` and `ClientGroup`, which are rebuilt on each role
+    change.
+    """
 
     local: LocalNode
     telemetry: NodeTelemetry

@@ -30,8 +30,9 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 
 PATIENCE = Backoff(1.0, inf)
-"""Seconds to wait for the first member. It doubles with each member that stays silent, so that a
-large response also gets through a slow link."""
+"""Seconds to wait for the first member. The timeout doubles after each one that doesn't respond, so
+that a large response can still get through a slow link.
+"""
 
 RETRY_DELAY = 0.05
 """Seconds between a failure and the next attempt."""
@@ -41,7 +42,7 @@ AVOID = 10.0
 
 
 class MemberQuery(Generic[Q, R]):
-    """One endpoint that reads the state of members.
+    """An endpoint for linearizable reads of a members-only state machine.
 
     Args:
         respond: Computes the response on a node whose state includes every change that was
@@ -73,14 +74,14 @@ class MemberQuery(Generic[Q, R]):
             kernel.shutdown.on_stop(self._interrupt)
 
     async def ask(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
-        """Return the response of this node, or else of the first member that gives one.
+        """Run the query locally if possible, and otherwise on the first member that responds.
 
         Args:
-            deadline: In seconds on the node's clock.
+            deadline: The deadline on the node's clock, in seconds.
             prefer: The member to try first.
 
         Raises:
-            NoQuorumError: No member could confirm its state in time, or this node has stopped.
+            NoQuorumError: If no member could confirm its state in time, or this node has stopped.
         """
         kernel, timeouts = self._kernel, 0
         while True:

@@ -35,7 +35,7 @@ from microos.raft.configuration import voters
 from microos.raft.quorum import failure_tolerance
 
 PING = "microos.ping"
-"""Endpoint that returns a `QuorumPong`."""
+"""The endpoint that returns a `QuorumPong`."""
 
 PROBE_INTERVAL = 0.05
 """Seconds before each probe. Most waits end sooner and cause no traffic."""
@@ -44,10 +44,10 @@ PROBE_TIMEOUT = 0.7
 """Seconds of silence after which a node counts as absent, unless gossip allows a longer delay."""
 
 SEND_TIME = 0.01
-"""Seconds that a block still gets after the verdict, so that its request is sent regardless."""
+"""Seconds that a block may still run after a negative verdict, so that its request is sent."""
 
 BARRIER_TIMEOUT = 0.15
-"""Seconds that the barrier gets even if every ping fails immediately."""
+"""The minimum number of seconds allowed for the barrier, even if every ping fails immediately."""
 
 
 class QuorumPong(msgspec.Struct, frozen=True, array_like=True):
@@ -55,11 +55,11 @@ class QuorumPong(msgspec.Struct, frozen=True, array_like=True):
 
     is_stopping: bool
     is_departing: bool
-    """Whether its shutdown has reached the point where it gives up its part in the Raft group."""
+    """Whether the node's shutdown has reached the point where it withdraws from the Raft group."""
     progress: tuple[int, int]
     """See `ReplicatedLog.progress`."""
     counts_on_sender: bool
-    """Whether it leads, and has given the sender a vote or might still do so."""
+    """Whether the node is the leader, and has given the sender a vote or might still do so."""
 
 
 _decode_pong: Decoder[QuorumPong] = Decoder(QuorumPong)

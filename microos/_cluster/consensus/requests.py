@@ -29,7 +29,7 @@ from microos.settings import RaftSettings
 
 
 class PendingCommand(msgspec.Struct, eq=False):
-    """A command that is not applied here yet. `done` is called when it is applied or refused."""
+    """A command awaiting local application. `done` is called when it is applied or rejected."""
 
     data: bytes
     done: Callable[[], object]
@@ -40,7 +40,7 @@ class PendingCommand(msgspec.Struct, eq=False):
 
 
 class PendingBarrier(msgspec.Struct, eq=False):
-    """A read that waits for its index. `done` is called when that index is applied here."""
+    """A read barrier. `done` is called once its read index has been applied locally."""
 
     done: Callable[[], object]
     context: int = 0
@@ -50,10 +50,11 @@ class PendingBarrier(msgspec.Struct, eq=False):
 
 @dataclass(eq=False, repr=False)
 class RaftRequests:
-    """The pending commands and read barriers of one member.
+    """One member's pending commands and read barriers.
 
     Args:
-        why_undecided: Returns why the group hasn't responded, given its leader and its members.
+        explain_unavailability: Given the leader and the configuration, returns why the group hasn't
+            responded.
     """
 
     _clock: Clock
@@ -74,23 +75,23 @@ class RaftRequests:
         self.reads: dict[int, PendingBarrier] = {}
         """The pending reads, by context."""
 
-    # What sessions use (`LogAccess`).
+    # The `LogAccess` interface, used by sessions.
 
     async def submit(self, command: LogCommand, deadline: float) -> bytes:
-        """Commit one command and return its result from this node's own machines.
+        """Commit a command, and return the result of applying it locally.
 
-        A lost command is sent again under the same (session, sequence), so it is applied once.
+        A lost command is resent with the same (session, sequence), so it is applied at most once.
 
         Args:
-            command: Its (session, sequence) must be unique to this call.
-            deadline: On the node's clock [s].
+            command: The command, whose (session, sequence) must be unique to this call.
+            deadline: The deadline on the node's clock, in seconds.
 
         Raises:
-            NoQuorumError: Never sent: no leader was known.
-            UncertainError: Sent and not answered in time; it may still commit.
-            LimitError: The command is too big, or the disk is full.
-            OverloadedError: Never sent: earlier commands left no room until the deadline.
-            RejectedError: A command with this (session, sequence) is waiting already.
+            NoQuorumError: If no leader was known, so the command was never sent.
+            UncertainError: If the command was sent but timed out. It may still commit.
+            LimitError: If the command is too large, or the disk is full.
+            OverloadedError: If the queue stayed full until the deadline, so it was never sent.
+            RejectedError: If a command with the same (session, sequence) is already pending.
         """
         self._storage.check_writable()
         data = encode(command)
@@ -101,7 +102,7 @@ class RaftRequests:
             )
         key = (command.session, command.sequence)
         await self.capacity.acquire(deadline)
-        if key in self.commands:  # Commands of other nodes arrive here as well.
+        if key in self.commands:  # Commands forwarded by other nodes arrive here too.
             self.capacity.release()
             raise RejectedError(f"command {key} is waiting already; use a new sequence")
         done = trio.Event()
@@ -126,30 +127,30 @@ class RaftRequests:
         raise NoQuorumError(f"not sent: {self.reason()}")
 
     async def barrier(self, deadline: float) -> Index:
-        """Wait until everything committed before the call is applied here; return its last index.
+        """Wait until all earlier commits are applied locally, and return the read index.
 
         Source: Ongaro, dissertation §6.4 (read index).
 
         Raises:
-            NoQuorumError: A majority did not confirm in time.
+            NoQuorumError: If a majority doesn't confirm it in time.
         """
         done = trio.Event()
         read = PendingBarrier(done.set)
         self.request_read(read)
         if self._storage.status == "failed":
-            done.set()  # No answer would reach it.
+            done.set()  # No response would ever be delivered.
         try:
             with self._clock.timeout_at(deadline):
                 await done.wait()
         finally:
             self.reads.pop(read.context, None)
-        # `done` is also set when this member ends, perhaps before it has applied the index.
+        # `done` is also set when this member stops, possibly before it has applied the index.
         if not done.is_set() or read.index is None or read.index > self._machines.applied:
             raise NoQuorumError(f"not confirmed by a majority: {self.reason()}")
         return read.index
 
     def propose_as_leader(self, command: LogCommand) -> bool:
-        """Append a command if this node leads; never forward it. Return whether it was appended."""
+        """Append a command only if this node is the leader, and return whether it was appended."""
         proposal = self._raft.propose([encode(command)], self._clock.now(), leader_only=True)
         self._want_turn()
         return not isinstance(proposal, ProposalDropped)
@@ -161,30 +162,30 @@ class RaftRequests:
 
     @property
     def election_timeout(self) -> float:
-        """Upper end of the election timeout, which grows with the duration of disk syncs [s]."""
+        """The maximum election timeout in seconds, which grows with fsync latency."""
         return self._raft.election_timeout
 
     @property
     def waiting_reads(self) -> int:
-        """How many reads wait for a majority to confirm them."""
+        """The number of pending read barriers."""
         return len(self.reads)
 
     def leads(self, term: Term | None = None) -> bool:
-        """Return whether this node leads, in `term` if one is given."""
+        """Return whether this node is the leader, in `term` if one is given."""
         return self._raft.role is ElectionRole.LEADER and term in (None, self._raft.term)
 
     def reason(self) -> str:
-        """Say in one sentence why nothing can be committed, or that it can."""
+        """Return a one-sentence explanation of why a command might not commit."""
         if self._storage.status == "full":
             return f"writes are refused, and reads may be outdated: {self._storage.failure}"
         if self._storage.status == "failed":
             return self._storage.failure
         return self._explain_unavailability(self._raft.leader, self._machines.configuration)
 
-    # What the driver uses.
+    # The driver's interface.
 
     def next_retry(self, due: float) -> float:
-        """Return when a request must be sent again, or `due` if that is earlier."""
+        """Return when the next request must be resent, or `due` if that is earlier."""
         for pending in self.commands.values():
             if pending.retry_at < due and pending.result is None:
                 due = pending.retry_at
@@ -207,7 +208,7 @@ class RaftRequests:
             pending.overloaded = dropped == "uncommitted" and not pending.sent
 
     def request_read(self, read: PendingBarrier) -> None:
-        """Request the read index under a new context: etcd#20418 reused one."""
+        """Request a read index, always with a fresh context. Reusing one caused etcd#20418."""
         self._context += 1
         read.context = self._context
         self.reads[self._context] = read
@@ -246,14 +247,14 @@ class RaftRequests:
                 read.done()
 
     def wake_all(self) -> None:
-        """Wake all waiting tasks without a result, because this member has ended."""
+        """Wake all waiting tasks without a result, because this member has stopped."""
         for pending in self.commands.values():
             pending.done()
         for read in self.reads.values():
             read.done()
 
     def retry_now(self) -> None:
-        """Send all requests again in the next turn, because there is a new leader."""
+        """Resend all requests in the next turn, because there is a new leader."""
         for pending in self.commands.values():
             pending.retry_at = -inf
         for read in self.reads.values():

@@ -1,13 +1,13 @@
 """Moves a node between its roles in the Raft group.
 
-    find or create a cluster ─▶ holds the log ◀──────▶ observer        client
-                                `MemberGroup`                `ClientGroup`   `ClientGroup`
-                                  └─▶ next cluster epoch (`formation/epochs.py`)
+    find or bootstrap a cluster ─▶ holds the log ◀──────▶ observer        client
+                                   `MemberGroup`          `ClientGroup`   `ClientGroup`
+                                     └─▶ next cluster epoch (`formation/epochs.py`)
 
-The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters, and up to
-`raft.learners` others. A node that hears no leader, or isn't in the group yet, asks the others
-whether the group has room for it, and becomes an observer if it hasn't. Once the configuration
-contains an observer, that node creates a log and takes part again.
+The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters, plus up to
+`raft.learners` others. A node that has lost contact with the leader, or isn't in the group yet,
+asks a member whether the group has room for it, and becomes an observer if it doesn't. When an
+observer later appears in the configuration, it creates a log and rejoins the group.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
 from microos.raft.configuration import voters as all_voters
 
 HAS_VACANCY = "microos.place"
-"""Endpoint of members that returns whether the group includes the caller, or has room for it."""
+"""The endpoint that returns whether the group includes the caller or has room for it."""
 
 VACANCY_TIMEOUT = 2.0
-"""Seconds to wait for the response of `HAS_VACANCY`."""
+"""Seconds to wait for a response from `HAS_VACANCY`."""
 
 CATALOG_TIMEOUT = 1.0
 """Seconds that a joining node waits for the initial service catalog."""
 
 CATALOG_POLL_INTERVAL = 0.01
-"""Seconds between two checks whether the catalog is complete."""
+"""Seconds between checks of whether the catalog is complete."""
 
 _decode_bool: Decoder[bool] = Decoder(bool)
 
@@ -108,7 +108,7 @@ class RaftRole:
         return log, await replay(log, self._parts.machines.all)
 
     async def run(self, recovered: Replayed | None) -> None:
-        """Find or create a cluster unless it is known, and take part until the storage fails."""
+        """Find or bootstrap a cluster if necessary, and participate until the storage fails."""
         if self._local.only_follows:
             await self._follow(self._use(ClientGroup(self._parts, on_cluster=self._belong_to)))
             return
@@ -139,10 +139,12 @@ class RaftRole:
     # With a log.
 
     async def _hold_log(self, log: OpenLog, machines: CompositeMachine) -> Replayed | None:
-        """Take part in the Raft group of one cluster epoch.
+        """Participate in the Raft group for one cluster epoch.
 
-        Return the log with which this node takes part again, in the next epoch or after a time as
-        an observer. Return None if the storage has failed.
+        Returns:
+            The log to continue with, either in the next epoch or after a period as an observer, or
+            None
+            if the storage has failed.
         """
         epochs = self._epochs
         group = self._enter_group(log, machines)
@@ -190,7 +192,7 @@ class RaftRole:
         return group
 
     async def _wait_place_lost(self, group: MemberGroup) -> None:
-        """Poll every second until the group has no place for this node."""
+        """Poll every second until the group has no room for this node."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             configuration = group.machines.configuration
@@ -225,7 +227,7 @@ class RaftRole:
     # Without a log.
 
     async def _observe(self, former: MemberGroup) -> Replayed | None:
-        """Follow the members until the group takes this node; return as `_hold_log` does."""
+        """Run as an observer until added to the group. Returns the same as `_hold_log`."""
         readiness, registry = self._readiness, self._parts.machines
         log: OpenLog | None = None
 

@@ -1,4 +1,4 @@
-"""One session of this node: how long it is valid, and its sequence numbers (`sessions.py`)."""
+"""The local state of a session: its validity and its sequence numbers (see `sessions.py`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from microos._base.types import SessionId
 
 
 class NodeSession:
-    """One session of this node."""
+    """A session that this node owns."""
 
     def __init__(
         self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float]
@@ -19,9 +19,9 @@ class NodeSession:
         self.id = id
         self.ttl = ttl
         self.deadline = deadline
-        """The session is certainly valid until then, on the node's clock [s]."""
+        """The time on the node's clock until which the session is guaranteed to be valid."""
         self.released_at = inf
-        """Time of the last release of a lock, on the node's clock [s]; inf before the first."""
+        """When a lock was last released, on the node's clock, or infinity if none has been."""
         self._now = now
         self._ended = ""
         self._sequence = 0
@@ -31,13 +31,13 @@ class NodeSession:
 
     @property
     def lost(self) -> str:
-        """Why the session ended (`expired`, `revoked`), or an empty string. Final."""
+        """Why the session ended (`expired` or `revoked`), or an empty string. Loss is permanent."""
         if not self._ended and self._now() >= self.deadline:
             self.end("expired")
         return self._ended
 
     def why_lost(self) -> str:
-        """Return `lost` without calling the `on_lost` callbacks. Safe in every thread."""
+        """Like `lost`, but thread-safe, because it never runs the `on_lost` callbacks."""
         return self._ended or ("expired" if self._now() >= self.deadline else "")
 
     def renew(self, deadline: float) -> None:
@@ -46,7 +46,7 @@ class NodeSession:
             self.deadline = max(self.deadline, deadline)
 
     def end(self, why: str) -> None:
-        """End the session for good and call the `on_lost` callbacks."""
+        """End the session permanently, and run the `on_lost` callbacks."""
         if self._ended:
             return
         self._ended = why
@@ -54,7 +54,7 @@ class NodeSession:
             callback()
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` once the session is lost; return a function that unregisters it."""
+        """Call `callback` when the session is lost, and return a function that unregisters it."""
         key = object()
         self._on_lost[key] = callback
         if self.lost:
@@ -73,7 +73,7 @@ class NodeSession:
 
     @property
     def is_unused(self) -> bool:
-        """Whether no lock has used the session for one ttl."""
+        """Whether a full TTL has passed since a lock last used the session."""
         return not self._on_lost and self._now() >= self.released_at + self.ttl
 
     # Sequence numbers, which make commands exactly-once.
@@ -83,17 +83,19 @@ class NodeSession:
         return len(self._open)
 
     def begin(self) -> int:
-        """Return the next sequence number."""
+        """Allocate the next sequence number."""
         self._sequence += 1
         self._open[self._sequence] = None
         return self._sequence
 
     def finish(self, sequence: int) -> None:
-        """Note that this sequence number will not be submitted again."""
+        """Record that a sequence number will never be submitted again."""
         del self._open[sequence]
         self.freed.unpark()
 
     @property
     def answered(self) -> int:
-        """All sequence numbers up to this one are answered, so their results may be forgotten."""
+        """The sequence number up to which all commands have finished, so their results can be
+        freed.
+        """
         return next(iter(self._open), self._sequence + 1) - 1

@@ -107,7 +107,7 @@ class SessionExpiry:
                 self._unsettled.pop(session, None)
 
     def lead(self, term: Term) -> None:
-        """Begin to measure the deadlines of all sessions, because this node now leads `term`."""
+        """Start tracking all sessions' deadlines, because this node became leader in `term`."""
         self._term = term
         self._leading = False
         self._deadlines.clear()
@@ -116,11 +116,11 @@ class SessionExpiry:
         self.nursery.start_soon(self._lead, term)
 
     def receive(self, message: KeepAliveRequest, sender: NodeId) -> None:
-        """Acknowledge a keep-alive once a majority has confirmed that this node leads."""
-        # Answer even before the new leader has set its deadlines (`_leading`). After an election a
-        # session has little of its ttl left.
+        """Acknowledge a keep-alive once a majority has confirmed that this node is the leader."""
+        # Respond even if the new leader hasn't initialized its deadlines yet (`_leading`), because
+        # sessions have little of their TTL left after an election.
         if self._consensus.waiting_reads >= limits.INBOX:
-            return  # The sender repeats it.
+            return  # The sender will retry.
         if self._consensus.leads(self._term) and self.nursery is not None:
             arrival = self._clock.now()
             self.nursery.start_soon(self._acknowledge, message, sender, arrival, self._term)
@@ -143,7 +143,7 @@ class SessionExpiry:
             self._leading = False
 
     async def _confirm(self, term: Term) -> bool:
-        """Return whether a majority confirms, in a new round, that this node leads `term`."""
+        """Return whether a fresh heartbeat round confirms this node as the leader of `term`."""
         while self._consensus.leads(term):
             try:
                 until = self._clock.now() + self._consensus.election_timeout
@@ -169,7 +169,7 @@ class SessionExpiry:
             await self._deadlines_moved.wait()
         late = self._clock.now() - at
         if late > self._settings.heartbeat_interval:
-            # This process was suspended, so keep-alives may wait in its buffers.
+            # This process was suspended, so keep-alives may be sitting in its socket buffers.
             for id in self._deadlines:
                 self._deadlines[id] += late
 
@@ -181,7 +181,7 @@ class SessionExpiry:
         )[: limits.SESSION_WINDOW]
 
     def _silent(self) -> tuple[SessionId, ...]:
-        """Return the sessions that need a checkpoint: silent for half their ttl."""
+        """Return the sessions that need a checkpoint, having been silent for half their TTL."""
         now = self._clock.now()
         return tuple(
             id
@@ -203,7 +203,7 @@ class SessionExpiry:
                 self._unsettled[id] = None
 
     def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
-        """Propose a command, provided that this node still leads; it is never forwarded."""
+        """Propose a command only if this node is still the leader, never by forwarding it."""
         nonce = self._runtime.random("sessions").randrange(1 << 62)
         return self._consensus.propose_as_leader(LogCommand(0, 0, nonce, 0, encode(command)))
 
@@ -214,7 +214,7 @@ class SessionExpiry:
             return
         known = self._machines.sessions()
         gone = tuple(id for id in message.sessions if id not in known)
-        # Only the node that has opened a session keeps it alive.
+        # Only the node that opened a session can renew it.
         owner = message.origin or sender
         own = [id for id in message.sessions if id in known and known[id].node_id == owner]
         heard = [id for id in own if id not in self._unsettled]

@@ -1,35 +1,35 @@
-"""Sessions: registrations of a node in the log, renewed by the node and ended by the leader.
+"""Sessions, which a node registers in the log and renews, and which the leader expires.
 
-A session makes commands exactly-once and carries leases. Node and leader measure its ttl on
-their own monotonic clocks, and the node measures a shorter time:
+A session carries leases and gives commands exactly-once semantics. The node and the leader each
+measure its TTL on their own monotonic clock, and the node uses a shorter period:
 
     node     sent ──────────────── ttl·(1 − drift) − margin ─▶ lost: locked blocks are cancelled
-    leader        arrived ────────────────────────── ttl ────▶ Expire goes into the log
+    leader        arrived ────────────────────────── ttl ────▶ ExpireSessions is proposed
 
-So the node stops using a lock before another node can get it, provided that the two clocks
-drift apart by less than `CLOCK_DRIFT_MAX`. Three rules ensure this:
+The node therefore stops using a lock before another node can acquire it, provided that the two
+clock rates differ by less than `CLOCK_DRIFT_MAX`. This depends on three rules:
 
-- The leader acknowledges a keep-alive only after a round of heartbeats that began after its
-  arrival. So a deposed leader acknowledges none.
-- Once an expiry is proposed, no keep-alive of that session is acknowledged.
-- A lost session stays lost, whatever acknowledgement arrives later.
+- The leader acknowledges a keep-alive only after a heartbeat round that started after it arrived,
+  so a deposed leader never acknowledges one.
+- Once a session's expiry has been proposed, none of its keep-alives are acknowledged.
+- A lost session stays lost, even if an acknowledgement arrives later.
 
-A new leader gives every session its full ttl from its own first commit. Failovers alone could
-therefore keep a dead session alive for ever. To prevent this, the leader writes a checkpoint of
-the remaining time to the log once a session has been silent for half its ttl. Such a session is
-acknowledged again only after the checkpoint has been cleared in the log. Suspicions of gossip
-neither end nor extend a session.
+A new leader grants every session a full TTL from its own first commit, so repeated failovers could
+keep a dead session alive forever. To prevent that, the leader checkpoints the remaining time in the
+log once a session has been silent for half its TTL, and doesn't acknowledge that session again
+until the checkpoint has been cleared in the log. Gossip suspicion neither ends nor extends a
+session.
 
 The node renews a session early enough to survive a lost message or an election
-(`renewal_interval`). It lets a session expire that has held no lock for one ttl. If it can prove
-that its last process has ended, it ends the sessions of that process with its own first one.
+(`renewal_interval`), and lets it expire once it has held no lock for a full TTL. If the node can
+prove that its previous process has exited, opening a session also ends that process's sessions.
 
-A session that carries leases is renewed only right after the application's event loop has had a
-turn. To the cluster, a hung event loop therefore looks like a suspended process.
+A session that carries leases is renewed only right after the application's event loop has run. To
+the cluster, a hung event loop therefore looks like a suspended process.
 
-A keep-alive goes to the leader. If the previous one went unacknowledged, or the node knows no
-leader, another member forwards a second one, so that a single broken link costs no lease. The route
-doesn't affect safety, because the node counts from the moment it sent the keep-alive.
+Keep-alives go to the leader. If the previous one went unacknowledged, or no leader is known, a
+second copy is relayed through another member, so that a single broken link doesn't cost a lease.
+The route has no effect on safety, because the node counts from the moment it sent the keep-alive.
 
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
@@ -65,24 +65,25 @@ from microos.raft.sessions import (
 )
 
 CLOCK_DRIFT_MAX = 0.10
-"""The largest relative difference between the rates of two clocks under which leases are safe."""
+"""The largest relative difference in clock rate under which leases are safe."""
 
 MARGIN = 0.05
-"""The node stops this long before its deadline, so that the locked block has time to end [s]."""
+"""Seconds by which the node gives up a session early, so that locked blocks have time to exit."""
 
 SUBMIT = "microos.submit"
-"""Endpoint on the leader that commits a command for a node whose disk is full or hangs."""
+"""The leader's endpoint that commits a command for a node whose disk is full or stalled."""
 
 TTL_MIN_ELECTIONS = 2.0
-"""Shortest ttl of a session, in election timeouts: an election must not end it."""
+"""The minimum session TTL in election timeouts, so that sessions survive an election."""
 
 FORWARDER_BACKOFF = 30.0
-"""Seconds for which other members are preferred to one that hasn't forwarded a keep-alive."""
+"""Seconds for which a member is avoided after it fails to relay a keep-alive."""
 
 EXACT_TTLS = 16
 TTL_STEP = 1.25
-"""The first 16 different ttls get one session each. Further ttls are rounded up to a power of
-this step, so that they share sessions."""
+"""The first 16 distinct TTLs get one session each. Any others are rounded up to a power of this
+step, so that they share sessions.
+"""
 
 _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
     KeepAliveRequest | KeepAliveResponse
@@ -101,17 +102,18 @@ class EventLoopHung(msgspec.Struct, frozen=True):
 
 
 def renewal_interval(ttl: float, election_timeout: float) -> float:
-    """Return the time from one renewal of a session to the next [s].
+    """Return the number of seconds between renewals of a session.
 
-    The rest of the ttl covers an election with its disk syncs, or the loss of a message. A ttl
-    of many election timeouts is renewed three times.
+    The rest of the TTL covers a lost message, or an election including its fsyncs. A session whose
+    TTL
+    spans many election timeouts is renewed three times per TTL.
     """
     spare = ttl - 1.5 * election_timeout
     return max(retry_interval(election_timeout), min(spare / 2, ttl / 3))
 
 
 def retry_interval(election_timeout: float) -> float:
-    """Return the time after which an unanswered renewal is repeated [s]."""
+    """Return the number of seconds before an unacknowledged renewal is retried."""
     return election_timeout / 4
 
 
@@ -128,11 +130,11 @@ class SessionManager:
         self._calls = parts.transport.calls
         self._members = parts.members
         self._own: dict[float, NodeSession] = {}
-        """By ttl."""
+        """This node's sessions, keyed by TTL."""
         self._opening = trio.Lock()
         self._number = 0
         self._sent: dict[int, tuple[float, NodeId]] = {}
-        """By number: when a keep-alive was sent, and to which node."""
+        """The send time and recipient of each keep-alive, keyed by its number."""
         self._leader_is_silent = False
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
@@ -147,22 +149,22 @@ class SessionManager:
         self.move(consensus, machines)
 
     def move(self, consensus: LogAccess, machines: CompositeMachine) -> None:
-        """Continue with another part in the same Raft group, because this node's role changes."""
+        """Switch to a different view of the same Raft group, because this node's role changed."""
         self._consensus, self._machines = consensus, machines
         self.expiry = SessionExpiry(
             self._runtime, self._settings, consensus, machines, self._respond
         )
 
     async def get(self, ttl: float, deadline: float) -> NodeSession:
-        """Return this node's session with that ttl, opening one if there is none.
+        """Return this node's session with the given TTL, opening one if necessary.
 
         Args:
-            ttl: At least two election timeouts are used [s]. If the locks of this node have many
-                different ttls, it is raised by up to a quarter.
-            deadline: On the node's clock [s].
+            ttl: The TTL in seconds. It is raised to at least two election timeouts, and by up to a
+                quarter if this node's locks use many different TTLs.
+            deadline: The deadline on the node's clock, in seconds.
 
         Raises:
-            NoQuorumError, UncertainError, OverloadedError: The session was not opened in time.
+            NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
         """
         ttl = max(ttl, TTL_MIN_ELECTIONS * self._consensus.election_timeout)
         session = self._usable(ttl)
@@ -182,7 +184,7 @@ class SessionManager:
         raise NoQuorumError(f"no session could be opened in time: {self._consensus.reason()}")
 
     def _shared_ttl(self, ttl: float) -> float:
-        """Return the ttl of the session to use."""
+        """Round `ttl` up if there are already too many distinct TTLs."""
         if ttl in self._own or len(self._own) < EXACT_TTLS:
             return ttl
         return max(ttl, TTL_STEP ** ceil(log(ttl, TTL_STEP)))
@@ -226,15 +228,16 @@ class SessionManager:
         *,
         at_leader: bool = False,
     ) -> bytes:
-        """Commit one command exactly once under a session; return the machine's answer.
+        """Commit a command exactly once within a session, and return the encoded result.
 
         Args:
-            machine: Number of the replicated machine.
-            body: The command.
-            session: A session of this node.
-            deadline: On the node's clock [s].
-            at_leader: Get the answer from the leader, so that this node's disk is not needed. If
-                no leader is known, another member is asked.
+            machine: The state machine's number.
+            body: The encoded command.
+            session: One of this node's sessions.
+            deadline: The deadline on the node's clock, in seconds.
+            at_leader: Get the result from the leader, bypassing this node's disk. If no leader is
+                known,
+                another member is used.
         """
         while session.in_flight >= limits.SESSION_WINDOW // 2:
             with self._clock.timeout_at(deadline) as scope:
@@ -271,14 +274,14 @@ class SessionManager:
                             f"commit, but it could not be confirmed: {error}"
                         ) from error
                     raise
-            # This node's role has changed. The command is applied only once if it is repeated.
+            # This node's role changed. Retrying is safe, because commands are deduplicated.
 
     def notify(self) -> None:
         """Renew the sessions now, because there is a new leader."""
         self._notified.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Renew this node's sessions; on the leader, end the sessions that are not renewed."""
+        """Renew this node's sessions and, on the leader, expire those that aren't renewed."""
         async with trio.open_nursery() as nursery:
             self.expiry.nursery = nursery
             task_status.started()
@@ -286,7 +289,7 @@ class SessionManager:
             nursery.start_soon(self._watch_own)
 
     async def _keep_alive(self) -> None:
-        """Renew all sessions in one message when one is due; repeat it until it is answered."""
+        """Renew all sessions in one message whenever any is due, retrying until acknowledged."""
         while True:
             has_new_leader = self._notified.is_set()
             self._notified = trio.Event()
@@ -304,7 +307,7 @@ class SessionManager:
                 await self._notified.wait()
 
     async def _renewable(self, deadline: float) -> list[NodeSession]:
-        """Return the sessions to renew: those with leases only if the event loop responds."""
+        """Return the sessions to renew, omitting those with leases if the event loop is hung."""
         with self._clock.timeout_at(deadline) as scope:
             await self._runtime.loop.probe()
         own = [session for session in self._own.values() if not session.lost]
@@ -320,10 +323,11 @@ class SessionManager:
         return [session for session in own if not session.has_leases]
 
     def _forget_unused(self) -> None:
-        """Stop renewing sessions that have ended or that no lock uses any more.
+        """Stop renewing sessions that have ended or that no lock uses anymore.
 
-        This bounds the number of sessions by the number of locks held. It also ends a lock whose
-        release cannot be committed.
+        This bounds the number of sessions by the number of locks held. It also frees a lock whose
+        release
+        can't be committed.
         """
         for session in list(self._own.values()):
             if session.is_unused:
@@ -332,7 +336,7 @@ class SessionManager:
                 del self._own[session.ttl]
 
     def _due_at(self, session: NodeSession) -> float:
-        """Return the time of the next renewal, counted from the last answered one."""
+        """Return when the next renewal is due, counted from the last acknowledged one."""
         renewed = session.deadline - self._until(0.0, session.ttl)
         return renewed + renewal_interval(session.ttl, self._consensus.election_timeout)
 
@@ -370,7 +374,7 @@ class SessionManager:
             self._send(to, Channel.SESSION, encode(message))
 
     async def _watch_own(self) -> None:
-        """End each session at its deadline, even if no code checks it."""
+        """End each session at its deadline, even if nothing is checking it."""
         while True:
             self._opened = trio.Event()
             live = [s for s in self._own.values() if not s.lost]
@@ -379,15 +383,15 @@ class SessionManager:
                 await self._opened.wait()
 
     def receive(self, body: bytes, sender: NodeId) -> None:
-        """Process one frame of the session channel.
+        """Process a frame from the session channel.
 
         Raises:
-            RemoteProtocolError: The frame breaks the protocol.
+            RemoteProtocolError: If the frame violates the protocol.
         """
         message, leader = _decode(body), self._consensus.leader
         match message:
             case KeepAliveRequest() if leader == self._node:
-                # A client must not keep the sessions of others alive.
+                # A client must not be able to renew other nodes' sessions.
                 if not message.origin or sender in self._machines.configuration.members():
                     self.expiry.receive(message, sender)
             case KeepAliveRequest(origin="") if leader and leader != sender:
@@ -397,7 +401,7 @@ class SessionManager:
             case KeepAliveResponse() if sender == leader and message.origin != self._node:
                 self._forward(message, message.origin, origin=NodeId(""))
             case _:
-                pass  # The owner of the sessions retries.
+                pass  # The sessions' owner will retry.
 
     def _forward(
         self, message: KeepAliveRequest | KeepAliveResponse, to: NodeId, origin: NodeId
@@ -441,7 +445,7 @@ class SessionManager:
                 session.end("expired")
 
     def end(self) -> None:
-        """End all sessions of this node, because the log that has them is gone."""
+        """End all of this node's sessions, because the log that recorded them is gone."""
         for session in self._own.values():
             session.end("expired")
         self._own.clear()

@@ -1,13 +1,13 @@
-"""Transfer snapshots between nodes, complete and verified or not at all.
+"""Transfers snapshots between nodes. A snapshot arrives complete and verified, or not at all.
 
-    leader                                   follower
-      Offer(transfer, message, size, digest) ─▶
-      Piece(transfer, offset, data) ─▶ …        ◀─ Got(transfer, bytes so far)
-                                                ◀─ Got(transfer, size): complete and verified
+    leader                                            follower
+      SnapshotOffer(transfer, message, size, digest) ─▶
+      SnapshotPiece(transfer, offset, data) ─▶ …      ◀─ SnapshotAck(transfer, bytes so far)
+                                                      ◀─ SnapshotAck(transfer, size): verified
 
-At most a window of pieces is in flight, each of at most 64 KiB, so that a snapshot never delays
-Raft's own frames for long. The core learns of a snapshot only when all bytes have arrived and
-their digest is right.
+Only a small window of pieces is in flight, each no larger than 64 KiB, so a snapshot never delays
+Raft's own frames for long. The core sees a snapshot only after every byte has arrived and the
+digest matches.
 """
 
 from collections.abc import Callable
@@ -29,16 +29,16 @@ from microos.errors import RemoteProtocolError, StorageError
 from microos.raft.messages import InstallSnapshot, check_mark
 
 WINDOW = 8
-"""Pieces in flight; 512 KiB."""
+"""The maximum number of pieces in flight, which amounts to 512 KiB."""
 
 PROGRESS_TIMEOUT = 5.0
-"""Longest wait for progress before a transfer is aborted [s]; Raft starts another."""
+"""Seconds without progress before a transfer is aborted. Raft then starts a new one."""
 
 _Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Begins a transfer; it replaces the one that was in progress."""
+    """Starts a transfer, replacing any that is in progress."""
 
     transfer: int
     message: InstallSnapshot
@@ -53,7 +53,7 @@ class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Reports how many bytes have arrived without a gap; -1: the transfer has failed."""
+    """Acknowledges the contiguous bytes received so far. A `size` of -1 reports a failure."""
 
     transfer: int
     size: int
@@ -65,12 +65,12 @@ _decode: Decoder[SnapshotOffer | SnapshotPiece | SnapshotAck] = Decoder(
 
 
 class ReceivedSnapshot(msgspec.Struct, frozen=True):
-    """A complete snapshot."""
+    """A snapshot that has been received in full and verified."""
 
     message: InstallSnapshot
     sender: NodeId
     chunks: tuple[bytes, ...]
-    """The state."""
+    """The serialized state machines."""
 
 
 class _IncomingTransfer(msgspec.Struct):
@@ -86,7 +86,12 @@ class _OutgoingTransfer:
 
 
 class SnapshotTransfers:
-    """Both ends of all snapshot transfers of one node."""
+    """Sends and receives a node's snapshots.
+
+    Args:
+        is_leader: Returns whether a node is our current leader. Offers from other nodes are
+            ignored.
+    """
 
     def __init__(
         self,
@@ -98,11 +103,6 @@ class SnapshotTransfers:
         on_arrived: Callable[[ReceivedSnapshot], None],
         is_leader: Callable[[NodeId], bool] = lambda node: True,
     ) -> None:
-        """Begin without a transfer.
-
-        Args:
-            is_leader: Whether this node follows another one. Only its leader may send a snapshot.
-        """
         self._clock = clock
         self._random = random
         self._disk = disk
@@ -114,7 +114,7 @@ class SnapshotTransfers:
 
     @property
     def received(self) -> int:
-        """The bytes that have arrived of an incomplete snapshot."""
+        """The number of bytes received in the transfer that is in progress."""
         return 0 if self._incoming is None else len(self._incoming.data)
 
     def queues(self) -> tuple[QueueStatistics, ...]:
@@ -124,7 +124,7 @@ class SnapshotTransfers:
         )
 
     async def send(self, node_id: NodeId, message: InstallSnapshot) -> bool:
-        """Send the snapshot of `message` to `node`; return whether it arrived as a whole."""
+        """Send the snapshot that `message` refers to, and return whether it arrived intact."""
         try:
             data = await read_snapshot_bytes(self._disk, message.mark)
         except (StorageError, OSError):
@@ -156,10 +156,10 @@ class SnapshotTransfers:
         return True
 
     def receive(self, body: bytes, sender: NodeId) -> None:
-        """Handle one frame of the snapshot channel.
+        """Handle a frame from the snapshot channel.
 
         Raises:
-            RemoteProtocolError: The frame breaks the protocol.
+            RemoteProtocolError: If the frame violates the protocol.
         """
         message = _decode(body)
         match message:
@@ -176,7 +176,7 @@ class SnapshotTransfers:
                 self._take(message, sender)
 
     def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
-        """Free the memory of a transfer if no byte has arrived since it had this size."""
+        """Discard a transfer that is still at `size` bytes, or else schedule another check."""
         if self._incoming is not incoming:
             return
         if len(incoming.data) == size:
@@ -207,7 +207,9 @@ class SnapshotTransfers:
         self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
 
     def _finish(self, incoming: _IncomingTransfer) -> int:
-        """Verify the data and report the snapshot; return the size to confirm."""
+        """Verify and deliver the snapshot. Return the size to acknowledge, or -1 if it's
+        invalid.
+        """
         data = bytes(incoming.data)
         if xxh3(data) != incoming.offer.digest:
             return -1

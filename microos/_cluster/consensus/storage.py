@@ -1,7 +1,7 @@
 """Persists the Raft log, and compacts it with snapshots.
 
-A full disk only pauses the writes. Any other error ends this member, because a failed sync must
-never be retried.
+A full disk only pauses writes. Any other error stops this member, because a failed fsync must never
+be retried.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.settings import RaftSettings
 
 SNAPSHOT_BACKOFF = 5.0
-"""Pause after a failed snapshot [s]. Each try copies the whole state, so it is not short."""
+"""Seconds before a failed snapshot is retried. It is long because each try copies all state."""
 
 Storage = Literal["ok", "full", "failed"]
-"""`full`: writes are refused, and reads may be outdated. `failed`: this member has stopped."""
+"""While `full`, writes are rejected and reads may be stale. `failed` means this member stopped."""
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):
@@ -42,11 +42,11 @@ class SnapshotFailed(msgspec.Struct, frozen=True):
 
 
 class RaftStorage:
-    """The write-ahead log and the snapshot files of one member.
+    """One member's write-ahead log and snapshot files.
 
     Args:
         on_status: Called when `status` changes.
-        save_files: Writes the files that the current state of the machines refers to.
+        save_files: Writes the files that the machines' current state refers to.
     """
 
     def __init__(
@@ -133,13 +133,14 @@ class RaftStorage:
             )
 
     async def write_queued(self) -> Sequence[PersistBatch]:
-        """Write all queued batches with one sync, and return those that are now durable.
+        """Write all queued batches with a single fsync, and return those that are now durable.
 
-        If the disk is full, the batches stay queued, and this returns after a pause.
+        If the disk is full, the batches stay queued and this method returns after a delay.
 
         Raises:
-            StorageError, OSError: The disk may have any part of it. A failed sync must never be
-                repeated, so do not call this again.
+            StorageError, OSError: If the write failed, in which case any part of it may be on disk.
+                A
+                failed fsync must never be retried, so don't call this method again.
         """
         batches = self._writing = self.unwritten
         self.unwritten = []
@@ -162,14 +163,14 @@ class RaftStorage:
         return batches
 
     async def _write_received(self, mark: SnapshotMark) -> None:
-        """Write the snapshot received for `mark` to its file, before the log refers to it."""
-        if mark in self._restoring:  # Else it was written before the log had no room.
+        """Write a received snapshot to its file, which must exist before the log refers to it."""
+        if mark in self._restoring:  # Otherwise an earlier attempt wrote it before the disk filled.
             await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
             del self._restoring[mark]
         self._mark = mark
 
     def snapshot_if_due(self) -> None:
-        """Begin a snapshot if the log has grown enough, or if it may have filled the disk."""
+        """Start a snapshot if the log has grown enough, or if it may be what filled the disk."""
         since = self._machines.applied - (self._mark.index if self._mark else 0)
         if not self._snapshotting and (
             since >= self._settings.snapshot_after_entries
@@ -180,7 +181,7 @@ class RaftStorage:
             self._nursery.start_soon(self._snapshot)
 
     async def _snapshot(self) -> None:
-        """Write a snapshot of the current state; retry until it succeeds."""
+        """Write a snapshot of the current state, retrying until it succeeds."""
         is_reported = False
         while True:
             try:
@@ -199,7 +200,7 @@ class RaftStorage:
         applied, size = self._machines.applied, self.bytes_since_mark
         term = self._raft.log.term(applied)
         if term is None or self._raft.log.pending is not None:
-            return  # A received snapshot is about to replace log and state.
+            return  # A received snapshot is about to replace the log and the state.
         mark = SnapshotMark(applied, term, self._machines.configuration, self._machines.time)
         state = self._machines.snapshot()
         if self._save_files is not None:

@@ -45,14 +45,15 @@ from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark, decode_comman
 from microos.raft.log import entry_size
 
 FEED_WAIT = 1.0
-"""Entries that concern only members wait so long for others before a client gets them [s]."""
+"""Seconds for which members-only entries are held back, to be batched with others for clients."""
 
 FEED_WAIT_BYTES = limits.MIB
-"""Such entries wait until they have so many bytes. Members soon drop them from their memory, and a
-client that needs them would get the whole state."""
+"""Held-back entries are flushed at this size. Members soon evict entries from memory, and a client
+that had fallen behind them would need a whole snapshot.
+"""
 
 FEED_BYTES = 256 * limits.KIB
-"""Entries in one message. A larger single entry travels alone."""
+"""The size limit for the entries in one message. A single larger entry is sent by itself."""
 
 
 class _SharedSnapshot:
@@ -76,19 +77,21 @@ class StateStreamer:
         self._members_only = machines.members_only
         self._streams = CancelScopes()
         self._searched: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
-        """A group, the last entry that was looked at, the last one for which clients are woken, and
-        the bytes after it."""
+        """The cache for `_newest`: the group, the last entry scanned, the last entry worth waking
+        clients
+        for, and the number of bytes since then.
+        """
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
-        """The newest one, while a stream still sends it."""
+        """A weak reference to the latest snapshot, which lives while a stream is sending it."""
         self._confirmed_at = -inf
-        """When the last successful barrier of a probe began."""
+        """When the last successful barrier for a probe started."""
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve(COMMIT, self._commit, while_draining=True)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(PROBE, self._probe, while_draining=True)
 
     async def end(self) -> None:
-        """End all streams, because this node stops. The clients continue with other members."""
+        """End all streams, so that the followers fail over to other members."""
         self._streams.cancel()
 
     async def _commit(self, call: IncomingCall) -> bytes:
@@ -122,7 +125,7 @@ class StateStreamer:
         follow = decode_feed_request(call.body)
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
         if follow.needs_all:
-            # The log of the new member must not lack an entry that it has acknowledged before.
+            # The new member's log must include every entry that it acknowledged in the past.
             await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
         is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
         position = follow.index if is_same else Index(0)
@@ -149,10 +152,10 @@ class StateStreamer:
         return b""
 
     async def _wait_leader(self, group: MemberGroup) -> NodeId:
-        """Return the leader. Without one, this member may be cut off from the others.
+        """Wait for a leader. A member without one may be partitioned from the others.
 
         Raises:
-            UnavailableError: There is still none after an election.
+            UnavailableError: If there is still none after `MEMBER_TIMEOUT`.
         """
         with self._clock.timeout_at(self._clock.now() + MEMBER_TIMEOUT):
             while group.leader is None:
@@ -164,7 +167,7 @@ class StateStreamer:
     def _next(
         self, group: MemberGroup, position: Index, leader: NodeId
     ) -> Iterator[tuple[FeedResponse, Index]]:
-        """Yield what follows a position, each message with the position after it."""
+        """Yield the messages that follow `position`, each with the position that it leads to."""
         log, applied = group.consensus.raft.log, group.machines.applied
         if not position or position + 1 < log.first_index:
             # The entries are no longer in memory.
@@ -195,7 +198,7 @@ class StateStreamer:
         yield FeedSnapshotChunk(cluster, epoch, index, last, True, mark)
 
     def _newest(self, group: MemberGroup) -> Index:
-        """Return the index of the last applied entry for which clients are woken."""
+        """Return the index of the last applied entry that is worth waking clients for."""
         log, applied = group.consensus.raft.log, group.machines.applied
         searched, last, newest, size = self._searched
         if searched is not group or last + 1 < log.first_index:
@@ -211,11 +214,11 @@ class StateStreamer:
         return newest
 
     def _concerns_clients(self, entry: RaftEntry) -> bool:
-        # The first element of a `Command` is the number of its machine.
+        # The first element of an encoded `LogCommand` is its machine number.
         return entry.kind != EntryKind.COMMAND or entry.data[1] not in self._members_only
 
     def _for_client(self, entry: RaftEntry) -> RaftEntry:
-        """Return an entry without a command that concerns only members."""
+        """Strip the command body from an entry that only concerns members."""
         if self._concerns_clients(entry):
             return entry
         command = msgspec.structs.replace(decode_command(entry.data), body=b"")
@@ -224,7 +227,7 @@ class StateStreamer:
     def _snapshot_after(
         self, position: Index, machines: CompositeMachine, first: Index
     ) -> _SharedSnapshot:
-        """Return a copy of the state from which the log in memory continues."""
+        """Return a snapshot recent enough for the in-memory log to continue from it."""
         snapshot = self._snapshot()
         if (
             snapshot is None

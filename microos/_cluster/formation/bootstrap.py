@@ -1,7 +1,7 @@
-"""Drives the bootstrap core (`raft/bootstrap.py`), in which the seeds agree on one cluster.
+"""Drives the bootstrap core (`raft/bootstrap.py`), through which the seeds agree on one cluster.
 
-An acceptor's promise is on disk before its answer is sent. The core's safety rests on that and
-on the fixed list of acceptors.
+An acceptor persists its promise before it responds. The core's safety depends on that, and on the
+list of acceptors being fixed.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from microos.raft.bootstrap import (
 FILE = "founding"
 
 INBOX = 256
-"""Messages that wait for the next turn. The oldest are dropped, and their senders repeat them."""
+"""The inbox capacity. On overflow the oldest messages are dropped, and their senders retry."""
 
 _decode_state: Decoder[BootstrapState] = Decoder(BootstrapState)
 
 
 async def read_state(disk: Disk) -> BootstrapState | None:
-    """Return this node's promises as an acceptor; None if there are none."""
+    """Return the promises that this node has made as an acceptor, or None if there are none."""
     data = await read_small(disk, FILE)
     return None if data is None else _decode_state(data)
 
@@ -66,10 +66,10 @@ class Bootstrapper:
         self._found: InitialCluster | None = None
 
     def receive(self, body: bytes, sender: Address) -> None:
-        """Process one frame of the bootstrap channel.
+        """Process a frame from the bootstrap channel.
 
         Raises:
-            RemoteProtocolError: The frame breaks the protocol.
+            RemoteProtocolError: If the frame violates the protocol.
         """
         message = decode_bootstrap_message(body)
         self._drops += len(self._inbox) == INBOX
@@ -90,7 +90,7 @@ class Bootstrapper:
         self._awake.set()
 
     async def run(self) -> InitialCluster:
-        """Take part until this node belongs to a cluster; return the cluster."""
+        """Participate until this node belongs to a cluster, and return that cluster."""
         while True:
             now = self._clock.now()
             acceptors, eligible = self._seen()

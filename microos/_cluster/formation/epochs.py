@@ -1,8 +1,8 @@
-"""Lead a node from one epoch of its cluster to the next.
+"""Moves a node from one cluster epoch to the next.
 
-An epoch ends when the state of the group is replaced: by a recovery from the files of one node
-(`recovery.py`), or by the restoration of a backup. The node then leaves its Raft group, sets its
-log aside and joins the new epoch as a learner. `docs/invariants.md` has the rules.
+An epoch ends when the group's state is replaced, either by recovering from one node's files
+(`recovery.py`) or by restoring a backup. The node then leaves its Raft group, sets its log aside
+and joins the new epoch as a learner. See `docs/invariants.md` for the rules.
 """
 
 from __future__ import annotations
@@ -30,23 +30,24 @@ from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import SnapshotMark
 
 CONFIRM = "microos.epoch"
-"""Endpoint of members: answers with their `InitialCluster`."""
+"""The endpoint that returns a member's `InitialCluster`, confirmed by a majority."""
 
 MISSED_MAX = 1 << 16
-"""Maximum number of epochs by which the cluster of a member may be ahead, so that no faulty member
-can use up all of them."""
+"""The most epochs that a node will skip in one step, so that a faulty member can't exhaust the
+epoch numbers.
+"""
 
 SILENCE = 5.0
-"""A member that has heard its leader within this time follows only voters to a later epoch [s]."""
+"""Seconds without a leader after which a member also follows non-voters into a later epoch."""
 
 CONFIRM_TIMEOUT = 2.0
-"""Longest wait for the confirmation of an epoch [s]."""
+"""Seconds to wait for an epoch to be confirmed."""
 
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
 
 class EpochMonitor:
-    """The epochs of the cluster, as one node takes part in them."""
+    """Detects and initiates changes of the cluster epoch on one node."""
 
     def __init__(
         self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder, readiness: NodeReadiness
@@ -61,26 +62,27 @@ class EpochMonitor:
             parts.transport.calls.serve(CONFIRM, self._confirm)
         self._scope = trio.CancelScope()
         self.ended = trio.Event()
-        """Set when this node has left the group of the present epoch."""
+        """Set when this node has left the current epoch's group."""
         self.open_next: Callable[[], Awaitable[OpenLog]] | None = None
-        """Opens the log of the next epoch; None while this one lasts."""
+        """Opens the next epoch's log. None until the current epoch ends."""
 
     def begin(self, scope: trio.CancelScope) -> None:
-        """Begin an epoch. `scope` contains all tasks of its group."""
+        """Start an epoch, whose group runs all of its tasks inside `scope`."""
         self._scope, self.ended, self.open_next = scope, trio.Event(), None
 
     def _end(self, open_next: Callable[[], Awaitable[OpenLog]]) -> None:
-        """Leave the group of this epoch, and continue with the log that `open_next` returns."""
+        """Leave this epoch's group, and continue with the log that `open_next` returns."""
         self.open_next = open_next
         self._scope.cancel()
 
-    # Follow the others.
+    # Following other members.
 
     async def follow(self, group: MemberGroup) -> None:
-        """Join the next epoch of the cluster once a member belongs to it. Look every second.
+        """Poll every second for a member in a later epoch, and join that epoch.
 
-        The earlier epoch has lost its majority for good, or a voter has replaced its state. So a
-        faulty member that does not vote cannot end an epoch that works.
+        A node switches only if it has lost its leader or the member is a voter, so a faulty
+        non-voter can't
+        end a healthy epoch.
         """
         identity = self._files.identity
         ours = InitialCluster(identity.cluster, identity.epoch)
@@ -102,32 +104,32 @@ class EpochMonitor:
                 except MicroosError:
                     continue
                 if found.id == ours.id and 0 < found.epoch - ours.epoch <= MISSED_MAX:
-                    # Only the node that begins an epoch votes in it from the beginning.
+                    # The node that started the epoch is its only initial voter.
                     self._end(partial(self._files.join, InitialCluster(found.id, found.epoch)))
                     return
 
     async def _confirm(self, call: IncomingCall) -> bytes:
-        """Return the cluster and its epoch, once a majority has confirmed that it exists.
+        """Return the cluster and its epoch, once a majority has confirmed them.
 
-        A false announcement alone must not make members give up their log.
+        A false announcement alone must not make members abandon their logs.
         """
         group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
         return encode(InitialCluster(self._files.identity.cluster, self._files.identity.epoch))
 
-    # Copy the state, and replace it.
+    # Backup and restore.
 
     async def copy_state(
         self, numbers: Sequence[int], *, stale: bool, timeout: float
     ) -> tuple[int, SnapshotMark, list[bytes]]:
-        """Return the cluster epoch, the position and the state of some machines, in chunks.
+        """Return the cluster epoch, the log position, and a chunked snapshot of some machines.
 
         Args:
-            stale: Do not ask a majority for newer changes.
+            stale: Skip the read barrier, and use whatever this node has applied.
 
         Raises:
-            NoQuorumError: No majority answered in time, or this node has no state yet.
-            UnavailableError: This node has no log, and one of the machines needs it.
+            NoQuorumError: If no majority responds in time, or this node has no state yet.
+            UnavailableError: If one of the machines is members-only and this node has no log.
         """
         deadline = self._clock.now() + timeout
         group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
@@ -150,19 +152,19 @@ class EpochMonitor:
         on_replaced: Callable[[], None],
         timeout: float,
     ) -> None:
-        """Begin a new epoch of the cluster in which some machines have another state.
+        """Start a new cluster epoch in which the state of some machines is replaced.
 
         Args:
-            chunks: The state of these machines. The others keep theirs.
-            after: The new epoch is above this one and the present one.
-            time: The log time of the state [µs].
-            on_replaced: Called before the new epoch begins.
+            chunks: The new state of those machines. All others keep theirs.
+            after: The new epoch is greater than both this one and the current one.
+            time: The state's log time, in microseconds.
+            on_replaced: Called before the new epoch starts.
 
         Raises:
-            NoQuorumError: No majority answered in time; nothing was changed.
-            UncertainError: The state was replaced, but this node was not ready again in time.
-            RejectedError: This node does not vote; nothing was changed.
-            RemoteProtocolError: The chunks are invalid; nothing was changed.
+            NoQuorumError: If no majority responds in time. Nothing has changed.
+            UncertainError: If the state was replaced, but this node didn't become ready in time.
+            RejectedError: If this node isn't a voter. Nothing has changed.
+            RemoteProtocolError: If the chunks are invalid. Nothing has changed.
         """
         deadline = self._clock.now() + timeout
         group = await self._log.wait_member(deadline)

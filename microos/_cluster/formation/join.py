@@ -1,10 +1,10 @@
-"""Finds the cluster that a new node belongs to, or creates one with the other seeds.
+"""Finds the cluster that a new node belongs to, or bootstraps one with the other seeds.
 
-    bootstrap=solo, no seeds, or this node is the only seed ─▶ create a cluster of one
-    all seeds resolved ─▶ create a cluster with the other seeds (bootstrap.py)
-    until then, or if no seed may vote ─▶ wait until gossip names the cluster of a member
+    bootstrap=solo, no seeds, or this node is the only seed ─▶ create a single-node cluster
+    all seeds resolved ─▶ bootstrap a cluster with the other seeds (bootstrap.py)
+    until then, or if no seed may vote ─▶ wait for a member to announce its cluster
 
-Every member announces its cluster as a user state of gossip. That ends a bootstrap under way.
+Every member announces its cluster in a gossip user state, which ends any bootstrap in progress.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from microos.raft.bootstrap import (
 )
 
 STATE_CLUSTER = 1
-"""Kind of the user state in which a member announces its `InitialCluster`, without voters."""
+"""The gossip user state in which a member announces its `InitialCluster`, minus the voters."""
 
 
 class BootstrappedAlone(msgspec.Struct, frozen=True):
-    """The only seed is this node itself, so it created a cluster of one."""
+    """This node is its own only seed, so it bootstrapped a single-node cluster."""
 
     _logged_as = ("warning", "single_node")
 
@@ -52,12 +52,12 @@ _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
 
 def cluster_tag(id: bytes) -> int:
-    """Return the short hash by which nodes know their own cluster; 0 for none."""
+    """Return the short hash that identifies a cluster in gossip, or 0 for no cluster."""
     return (u64(id) & 0xFFFF_FFFF or 1) if id else 0
 
 
 def announce_cluster(id: bytes, epoch: int) -> Callable[[Gossip, float], None]:
-    """Return a request to gossip that announces this node's cluster."""
+    """Return a gossip request that announces this node's cluster."""
     advert = encode(InitialCluster(id, epoch))
 
     def request(gossip: Gossip, now: float) -> None:
@@ -68,7 +68,7 @@ def announce_cluster(id: bytes, epoch: int) -> Callable[[Gossip, float], None]:
 
 
 class ClusterFinder:
-    """Finds or creates the cluster of one node."""
+    """Finds or bootstraps one node's cluster."""
 
     def __init__(
         self, local: LocalNode, transport: NodeTransport, members: MemberDirectory
@@ -82,12 +82,12 @@ class ClusterFinder:
         self.seeds = SeedResolver(local.runtime, local.settings, members)
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
-        """None unless a bootstrap is under way."""
+        """None unless a bootstrap is in progress."""
         self._differing: dict[Address, tuple[Address, ...]] = {}
-        """Seeds whose own list of seeds differs from this node's, with their list."""
+        """The seeds whose seed list differs from ours, along with their lists."""
 
     def problems(self) -> list[str]:
-        """Return one sentence for each known reason why the seeds do not agree."""
+        """Return one sentence for each known reason why the seeds can't agree."""
         return [
             f"{sender} has other seeds ({', '.join(map(str, acceptors))}); "
             "configure the same seeds on all nodes"
@@ -95,10 +95,10 @@ class ClusterFinder:
         ]
 
     async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> InitialCluster:
-        """Return the cluster that this node belongs to from now on.
+        """Find or bootstrap a cluster, and return it.
 
         Args:
-            on_disk: Called when the disk is full, and when it has room again.
+            on_disk: Called when the disk fills up, and when it has free space again.
         """
 
         def on_note(note: object) -> None:
@@ -187,7 +187,7 @@ class ClusterFinder:
         if self.bootstrapper is None:
             return
         if announced := Counter(self._announced().values()):
-            # A faulty member may announce another cluster than the others.
+            # Take the most common one, because a faulty member may announce a different cluster.
             [(found, _)] = announced.most_common(1)
             self.bootstrapper.cluster_found(found)
         self.bootstrapper.members_changed()

@@ -1,14 +1,14 @@
-"""Begins a new epoch of a cluster from the files of one node, while the node is stopped.
+"""Offline disaster recovery: starts a new cluster epoch from the files of one stopped node.
 
     log and snapshot ─▶ apply all entries ─▶ state ─▶ new epoch, with this node as the only voter
 
-It is the way out if most voters are lost for good, or if an entry cannot be applied. The other
-members join the new epoch by themselves (`epochs.py`). All numbers that are taken from the log
-contain the epoch. So fencing tokens and revisions still increase, although the new log may lack the
-last entries of the old one.
+This is the last resort when a majority of the voters is permanently lost, or when an entry can't be
+applied. The other members join the new epoch automatically (`epochs.py`). Every number derived from
+the log includes the epoch, so fencing tokens and revisions keep increasing even if the new log
+lacks the last entries of the old one.
 
-Entries after the last known commit are applied as well: the lost voters may have confirmed them.
-Locks stay in the state until their sessions have expired. So no lock has two owners.
+Entries beyond the last known commit index are applied too, because the lost voters may have
+committed them. Locks stay held until their sessions expire, so no lock ever has two owners.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -26,30 +26,30 @@ from microos.raft.machine import StateMachine
 
 
 class SkippedEntry(msgspec.Struct, frozen=True):
-    """An entry that cannot be applied."""
+    """A log entry that recovery skipped because it can't be applied."""
 
     index: int
     machine: str
-    """Name of the replicated machine that refused it."""
+    """The name of the state machine that failed to apply it."""
     why: str
 
 
 class RecoveryReport(msgspec.Struct, frozen=True):
-    """Describes the state in the files of a node, and the entries that the new epoch lacks."""
+    """Describes the state in a node's files, and the entries that the new epoch would lack."""
 
     cluster: str
-    """The cluster id in hex."""
+    """The cluster ID in hex."""
     epoch: int
-    """The epoch to which the files belonged."""
+    """The epoch that the files belonged to."""
     term: int
-    """Of the last entry. The node with the highest (term, index) has the newest log."""
+    """The term of the last entry. The node with the highest (term, index) has the newest log."""
     index: int
     voters: tuple[str, ...]
-    """Names of the voters, or ids, or `this node`."""
+    """The voters' names, their IDs if the name is unknown, or `this node`."""
     others: tuple[tuple[str, str], ...]
-    """Id and name of each other member that this node has known."""
+    """The ID and name of each other member that this node knew."""
     unconfirmed: int
-    """Entries at the end that are kept, although perhaps no majority has confirmed them."""
+    """The number of trailing entries that are kept although they may never have been committed."""
     left_out: tuple[SkippedEntry, ...]
 
 
@@ -61,14 +61,14 @@ async def recover(
     *,
     confirmed: bool,
 ) -> RecoveryReport:
-    """Begin a new epoch with the state in these files.
+    """Start a new epoch from the state in `files`.
 
     Args:
-        save_files: Writes the files that the state of the machines refers to.
-        confirmed: False: only report what would happen.
+        save_files: Writes the files that the machines' state refers to.
+        confirmed: If false, do a dry run that only reports what would happen.
 
     Raises:
-        StorageError: The files contain no state.
+        StorageError: If the files contain no usable state.
     """
     if files.quarantined:
         raise StorageError(
@@ -106,7 +106,7 @@ async def recover(
 def replay_all(
     log: OpenLog, machines: Sequence[StateMachine]
 ) -> tuple[CompositeMachine, tuple[SkippedEntry, ...]]:
-    """Return the state after all entries, and the entries that cannot be applied."""
+    """Apply every entry, and return the resulting state and the entries that were skipped."""
     left_out: dict[Index, SkippedEntry] = {}
     while True:
         state = CompositeMachine(log.epoch, machines)
@@ -118,7 +118,7 @@ def replay_all(
             try:
                 state.apply(entry)
             except Exception as error:
-                # The failed entry may have changed a part of the state, so begin again.
+                # The failed entry may have been partly applied, so start over without it.
                 left_out[entry.index] = _skipped_entry(entry, error, machines)
                 break
         else:

@@ -1,1 +1,1 @@
-"""Drives the gossip core, and decides which members own slots of the ring."""
+"""Drives the gossip core, and decides which members own which ring slots."""

@@ -20,7 +20,7 @@ THROTTLE_ABOVE = 50
 O(members), and thousands of changes arrive while a large cluster starts."""
 
 THROTTLE_PER_MEMBER = 0.0002
-"""The minimum number of seconds between two notifications, per member above `THROTTLE_ABOVE`."""
+"""The minimum number of seconds between notifications, per member above `THROTTLE_ABOVE`."""
 
 
 class MemberDirectory:

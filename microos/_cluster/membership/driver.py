@@ -1,17 +1,17 @@
-"""Carry out the effects of the gossip core: send datagrams and frames, dial, report notes.
+"""Carries out the gossip core's effects: sends datagrams and frames, dials, and reports events.
 
-With a keyring, datagrams are encrypted. Datagrams that cannot be decrypted and replayed ones are
-dropped, counted, and noted once per source and minute. `replay_guard.py` detects replays.
+If there is a keyring, datagrams are encrypted. Those that can't be decrypted or are replays
+(`replay_guard.py`) are dropped and counted, and reported at most once a minute per source.
 
-No effect of a turn waits: a datagram is sent or dropped, a frame is queued or dropped. So a
-turn is a plain function, called after every input. Only dials and the member file wait, in
-tasks of their own.
+Sending never blocks: a datagram is sent or dropped, and a frame is queued or dropped. A turn is
+therefore a synchronous function, called after every input. Only dials and writes to the member file
+can block, and they run in their own tasks.
 
     socket ─▶ up to 64 datagrams ─▶ receive ┐
-    links  ─▶ frame, LinkLost ─────▶ receive├─ turn ─▶ datagrams, frames, dials, notes
+    links  ─▶ frame, LinkLost ─────▶ receive├─ turn ─▶ datagrams, frames, dials, events
     alarm  ─▶ wake ─────────────────────────┘
 
-The simulator's fast layer runs this class on its event heap (`tests/sim/gossip_driver.py`).
+The simulator's `cores` layer runs this class on its event heap (`tests/sim/gossip_driver.py`).
 """
 
 from __future__ import annotations
@@ -48,17 +48,20 @@ from microos.gossip.messages import (
 from microos.gossip.outbox import DialRequest
 
 MEMBER_FILE_INTERVAL = 10.0
-"""Least time between two writes of the member file [s]."""
+"""The minimum number of seconds between writes of the member file."""
 
 MANY_MEMBERS = 500
 CHANGE_INTERVAL = 0.25
-"""With more members than that, changes are passed on once in this time [s]. Each one costs up to
-20 ms, and a faulty member can invent thousands of members, which then die one by one."""
+"""Seconds between change notifications when there are more than `MANY_MEMBERS`. Each costs up to
+20 ms, and a faulty member can invent thousands of members that then die one by one.
+"""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class GossipDriver:
-    """One node's part in the gossip protocol. Read `core` freely, but change it through `ask`."""
+    """Runs a node's gossip core. You can read `core` freely, but must mutate it through
+    `update`.
+    """
 
     runtime: Runtime
     core: Gossip
@@ -76,10 +79,10 @@ class GossipDriver:
         self.on_change: Callable[[], None] = do_nothing
         self._counter = 0
         self.members: tuple[GossipMember, ...] = self.core.members()
-        """Every known member as of the last turn: an immutable snapshot."""
+        """An immutable snapshot of every known member, as of the last turn."""
         self._by_id: dict[NodeId, GossipMember] = {}
         self._next_change = -inf
-        """When a change of many members may be passed on again [s]."""
+        """The earliest time for the next throttled change notification."""
         self._is_change_due = False
         self._remember: MemberFile | None = None
         self._remember_awake = trio.Event()
@@ -91,7 +94,7 @@ class GossipDriver:
         return member.address if member is not None else None
 
     def name_of(self, node_id: NodeId) -> str:
-        """Return the readable name of a node, or its id if the name is unknown."""
+        """Return a node's display name, or its ID if the name is unknown."""
         member = self._by_id.get(node_id)
         return member.name or node_id if member is not None else node_id
 
@@ -100,7 +103,7 @@ class GossipDriver:
         return (QueueStatistics("gossip.updates", self.core.queued, bound, "latest", 0),)
 
     async def run(self) -> None:
-        """Write the incarnation to the disk first, then take part until cancelled."""
+        """Persist the incarnation number, then gossip until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -112,7 +115,7 @@ class GossipDriver:
                 nursery.start_soon(self._listen)
                 self.turn()
         finally:
-            self._nursery = None  # Timers of other parts may still make requests.
+            self._nursery = None  # Other parts' timers may still call `update`.
 
     async def _listen(self) -> None:
         while True:
@@ -147,7 +150,7 @@ class GossipDriver:
             self._packet(*taken)
 
     def _packet(self, packet: Datagram, source: Address) -> None:
-        """Handle one packet of an authentic sender."""
+        """Handle a packet that has passed authentication."""
         try:
             messages, skipped = decode_datagram(packet.payload)
         except RemoteProtocolError:
@@ -169,10 +172,10 @@ class GossipDriver:
         self.links.note_foreign(source, what)
 
     def receive(self, body: bytes, node_id: NodeId, boot: BootId, address: Address) -> None:
-        """Handle one gossip frame from a link.
+        """Handle a gossip frame from a link.
 
         Raises:
-            RemoteProtocolError: The frame breaks the protocol.
+            RemoteProtocolError: If the frame violates the protocol.
         """
         message = decode_link(body)
         self.core.receive(message, GossipSender(boot, address, node_id), self._clock.now())
@@ -185,14 +188,16 @@ class GossipDriver:
         self.turn()
 
     def ask(self, request: Callable[[Gossip, float], None]) -> None:
-        """Make a request of the core (`join`, `announce`, …) and carry out its effects."""
+        """Apply an operation such as `join` or `announce` to the core, and carry out its
+        effects.
+        """
         request(self.core, self._clock.now())
         self.turn()
 
     def turn(self) -> None:
         """Wake the core and carry out its effects."""
         if self._nursery is None:
-            return  # If it has not started, the first turn carries out all requests.
+            return  # Before startup, effects accumulate until the first turn.
         self.core.wake(self._clock.now())
         effects = self.core.take()
         self._alarm.moved()
@@ -210,7 +215,7 @@ class GossipDriver:
             self.on_note(note)
 
     def _publish(self) -> None:
-        """Pass on a change of the members, now or later."""
+        """Publish any membership change, subject to throttling."""
         if self._is_change_due:
             return
         members = self.core.members()
@@ -248,7 +253,7 @@ class GossipDriver:
             await self._clock.sleep_until(self._clock.now() + MEMBER_FILE_INTERVAL)
 
     async def _write(self, remembered: MemberFile) -> None:
-        """Write the member file. If that fails, the node continues without it."""
+        """Write the member file. This is best effort, because the node can run without it."""
         try:
             await write_small(self.runtime.disk, "members", encode(remembered))
         except (StorageError, OSError):

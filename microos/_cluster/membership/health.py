@@ -1,9 +1,9 @@
 """How a node announces its readiness and the health of its services to all members.
 
-    starting ─▶ ready ─▶ draining      and the services whose checks do not all pass
+    starting ─▶ ready ─▶ draining      plus the services that have failing health checks
 
-The announcement is a user state of gossip. It usually has 20 bytes, and is sent only when it
-changes. The results of the checks stay on their node (`monitor/_monitor.py`).
+The announcement is a gossip user state, typically 20 bytes long, and is sent only when it changes.
+Detailed check results stay on their node (`monitor/_monitor.py`).
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember
 
 STATE_HEALTH = 3
-"""Kind of the user state that holds a `HealthAdvert`."""
+"""The gossip user state that holds a `HealthAdvert`."""
 
 UNHEALTHY_MAX = 32
-"""Services that an announcement has room for. Any others count as passing, so their callers notice
-failures by the errors of their calls."""
+"""How many unhealthy services fit in an announcement. Any others count as passing, so their callers
+find out only when calls fail.
+"""
 
 Phase = Literal["starting", "ready", "draining"]
 PHASES: tuple[Phase, ...] = ("starting", "ready", "draining")
@@ -34,25 +35,25 @@ Health = Literal["passing", "warning", "critical"]
 """The result of a health check."""
 
 HEALTH: tuple[Health, ...] = ("passing", "warning", "critical")
-"""From the best to the worst."""
+"""The health states, from best to worst."""
 
 _Names = Annotated[tuple[int, ...], msgspec.Meta(max_length=UNHEALTHY_MAX)]
 
 
 class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
-    """A node's announcement of its health. The default stands for a missing one."""
+    """A node's health announcement. The defaults represent a missing announcement."""
 
     phase: Phase = "starting"
     since: float = 0.0
-    """When the phase began, by the clock of the node [s since 1970]; 0 if unknown."""
+    """When the phase started, in Unix time according to that node, or 0 if unknown."""
     critical: _Names = ()
-    """Hashes of the names of services with this health."""
+    """The name hashes of the services in this state."""
     warning: _Names = ()
     failing: _Names = ()
-    """Hashes of the instances that fail the calls of this node (`router/_reports.py`)."""
+    """The hashes of the instances to which this node's calls are failing (`router/_reports.py`)."""
 
     def of(self, service: str) -> Health:
-        """Return the health of a service of the node."""
+        """Return the health of one of the node's services."""
         if self.critical and name_hash(service) in self.critical:
             return "critical"
         if self.warning and name_hash(service) in self.warning:
@@ -64,7 +65,7 @@ _decode_advert: Decoder[HealthAdvert] = Decoder(HealthAdvert)
 
 
 def health_of(member: GossipMember) -> HealthAdvert:
-    """Return the last announcement of a member, also of one that has died or left."""
+    """Return a member's latest health announcement, even if it has since died or left."""
     for kind, body in member.states:
         if kind == STATE_HEALTH:
             try:
@@ -87,16 +88,16 @@ class HealthAnnouncer:
         return self._advert.phase
 
     def begin(self) -> None:
-        """Announce that this node starts."""
+        """Announce that this node is starting."""
         self._announce(since=self._clock.wall())
 
     def enter(self, phase: Phase) -> None:
-        """Announce a phase, unless a later one has begun: a node may stop before it is ready."""
+        """Announce a phase, unless we are already past it: a node can stop before it is ready."""
         if PHASES.index(phase) > PHASES.index(self.phase):
             self._announce(phase=phase, since=self._clock.wall())
 
     def set_services(self, health: Mapping[str, Health]) -> None:
-        """Announce the health of the services of this node, by name."""
+        """Announce the health of this node's services, given by name."""
         critical = [name_hash(name) for name in sorted(health) if health[name] == "critical"]
         warning = [name_hash(name) for name in sorted(health) if health[name] == "warning"]
         critical = critical[:UNHEALTHY_MAX]
@@ -106,7 +107,7 @@ class HealthAnnouncer:
         self._announce(critical=tuple(critical), warning=tuple(warning), failing=failing)
 
     def set_failing(self, instances: Sequence[int]) -> None:
-        """Announce which instances fail the calls of this node, by `name_hash`."""
+        """Announce the `name_hash` of each instance to which this node's calls are failing."""
         advert = self._advert
         room = UNHEALTHY_MAX - len(advert.critical) - len(advert.warning)
         failing = tuple(instances[:room])
@@ -120,5 +121,5 @@ class HealthAnnouncer:
 
 
 def name_hash(name: str) -> int:
-    """Return the hash of a name: 32 bits, which are shorter than most names."""
+    """Hash a name to 32 bits, which is shorter than most names."""
     return u64(name.encode()) >> 32

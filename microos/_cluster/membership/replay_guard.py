@@ -1,19 +1,20 @@
-"""Drops sealed datagrams that an attacker has recorded and sends again.
+"""Protects encrypted datagrams against replay attacks.
 
-A window of counters detects a replay, once the receiver knows the sender's counter. A node
-that has just started does not know it. So it accepts packets of a sender only after the
-sender has answered a challenge of this start. The counter of the answer begins the window.
-Packets that the sender sent shortly before wait for the answer.
+A sliding window detects replays once the receiver knows the sender's counter, but a freshly started
+node doesn't know it. It therefore accepts a sender's packets only after a challenge-response
+exchange with the current process, and the counter of the response opens the window. Packets sent
+shortly before that are buffered until the response arrives.
 
-    a                                b
-      Ping ─────────────────────────▶   a is unknown: keep the Ping
-           ◀───────────────────────── challenge 17
-      answer 17, challenge 23 ──────▶   a is alive: accept the Ping
-           ◀───────────────────────── Ack, answer 23
+    a                                   b
+      Ping ───────────────────────────▶   a is unknown: buffer the Ping
+           ◀─────────────────────────── challenge 17
+      response 17, challenge 23 ──────▶   a is alive: accept the Ping
+           ◀─────────────────────────── Ack, response 23
 
-A contact is a sealed datagram with the flag `wire.FLAG_CONTACT`. Its payload is 24 bytes:
-the receiver's boot id, answer, challenge; 0 stands for none. A recorded answer belongs to a
-challenge of another start. Every challenge is answered, because an answer reveals nothing.
+The exchange uses *contacts*, which are encrypted datagrams flagged with `wire.FLAG_CONTACT`. Their
+24-byte payload holds the receiver's boot ID, a response and a challenge, with 0 meaning none. A
+recorded response is useless because it matches an earlier process's challenge. Every challenge gets
+a response, since responding reveals nothing.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from microos._net.wire import Datagram
 from microos._security.keyring import ReplayWindows
 
 CHALLENGES_MAX = 64
-"""Senders that have not answered yet; the one that has waited longest is dropped first."""
+"""The maximum number of outstanding challenges. The oldest is evicted first."""
 
 BUFFERED_MAX = 4
-"""Packets of one sender that wait for its answer."""
+"""The maximum number of packets buffered per sender while its challenge is outstanding."""
 
 RECENT = 32
-"""Packets sent more than this many before the answer count as replays."""
+"""Packets more than this many counter values older than the response count as replays."""
 
 _CONTACT = struct.Struct("!QQQ")
 _NUMBER = struct.Struct("!Q")
@@ -43,29 +44,29 @@ Packet = tuple[Datagram, Address]
 
 
 class PendingChallenge(msgspec.Struct):
-    """A sender that has not answered its challenge yet."""
+    """A challenge that the sender hasn't responded to yet."""
 
     challenge: int
     packets: dict[int, Packet]
-    """By counter."""
+    """The buffered packets, keyed by counter."""
 
 
 class PacketVerdict(msgspec.Struct, frozen=True):
-    """The decision about one packet."""
+    """What to do after receiving a packet."""
 
     accepted: Sequence[Packet] = ()
-    """Packets to process now, in order of their counters."""
+    """The packets to process now, in counter order."""
     contact: bytes = b""
-    """Payload of a contact to send back; empty for none."""
+    """The payload of a contact to send back, if not empty."""
     is_replay: bool = False
 
 
 class ReplayGuard:
-    """The senders that have answered a challenge of this start, and their counters.
+    """Tracks the challenge and the replay window of each sender.
 
     Args:
-        me: Boot id of this node.
-        entropy: Returns n random bytes.
+        me: This node's boot ID.
+        entropy: Returns `n` random bytes.
     """
 
     def __init__(self, me: BootId, entropy: Callable[[int], bytes]) -> None:
@@ -75,7 +76,7 @@ class ReplayGuard:
         self._waiting: dict[BootId, PendingChallenge] = {}
 
     def receive(self, packet: Datagram, source: Address) -> PacketVerdict:
-        """Decide about one authentic packet."""
+        """Decide what to do with an authenticated packet."""
         known = self._replays.knows(packet.sender)
         if packet.sender == self._me or (
             known and not self._replays.is_new(packet.sender, packet.counter)
@@ -99,13 +100,13 @@ class ReplayGuard:
         accepted = self._accept(packet, answer)
         if not challenge:
             return PacketVerdict(accepted)
-        # Answer and challenge in one packet, so that both know each other after three packets.
+        # Piggyback our own challenge on the response, so that the handshake takes three packets.
         known = self._replays.knows(packet.sender)
         ours = 0 if known else self._challenge(packet.sender).challenge
         return PacketVerdict(accepted, _CONTACT.pack(packet.sender, challenge, ours))
 
     def _accept(self, packet: Datagram, answer: int) -> Sequence[Packet]:
-        """Accept the sender if the answer is right; return its packets that waited for that."""
+        """Accept the sender if its response is correct, and return its buffered packets."""
         waiting = self._waiting.get(packet.sender)
         if waiting is None or answer != waiting.challenge:
             return ()

@@ -80,7 +80,7 @@ class RingOwnership:
             self._calls.post(leader, REPORT, encode(report), deadline, lambda outcome: None)
 
     def report_event(self, event: object) -> None:
-        """Log an event of the machine or the planner, unless it is old news."""
+        """Log an event from the machine or the planner, unless it is stale."""
         members = self._members
         # A single node loses its in-memory store at every restart, which is not a fault.
         if isinstance(event, ReplicasLost) and len(members.all()) == 1 and not members.former:

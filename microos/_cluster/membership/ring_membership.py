@@ -1,11 +1,11 @@
-"""How nodes announce their part in the ring and in the Raft group, and read it of each other.
+"""How nodes announce their part in the ring and the Raft group, and read each other's.
 
-    settings, leaving ─▶ user state of gossip ─▶ member table of every node
-    member table ─▶ Proposer (on the leader; `ring_ownership.py`)
+    settings, departure ─▶ gossip user state ─▶ every node's member table
+    member table ─▶ OwnershipProposer (on the leader; `ring_ownership.py`)
     member table ─▶ AutopilotDriver (on the leader), VoteHandover
 
-A leaving node first announces that it gives up its slots. It answers requests until other nodes
-have copied and taken over all of them.
+A departing node first announces that it is giving up its slots. It keeps serving requests until
+other nodes have replicated and taken over all of them.
 """
 
 from __future__ import annotations
@@ -30,40 +30,44 @@ from microos.ring.planner import RingMemberTable, RingMemberView
 from microos.settings import RingSettings
 
 STATE_RING = 2
-"""Kind of the user state that holds a `RingAdvert`."""
+"""The gossip user state that holds a `RingAdvert`."""
 
 Departure = Literal["", "stop", "leave"]
-"""`stop`: the node will return with its data. `leave`: it will not, and gives up its vote."""
+"""With `stop`, the node will return with its data. With `leave`, it won't, and gives up its
+vote.
+"""
 
 
 class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """A node's announcement about itself."""
 
     participate: bool
-    """Whether it owns slots of the ring."""
+    """Whether the node is willing to own ring slots."""
     weight: Annotated[int, msgspec.Meta(ge=1, le=limits.RING_WEIGHT_MAX)] = 1
     zone: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
     in_sync_epoch: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The newest ring epoch in which all copies on the node were complete."""
+    """The latest ring epoch in which all of the node's replicas were in sync."""
     durable: bool = False
-    """Whether it has a data directory."""
+    """Whether the node has a data directory."""
     departure: Departure = ""
     writable: bool = True
-    """Whether its disk accepts writes. A voter that cannot write acknowledges nothing."""
+    """Whether the node's disk accepts writes. A voter that can't write acknowledges nothing."""
     cluster_version: Annotated[int, msgspec.Meta(ge=1)] = 1
-    """The newest feature level that it supports."""
+    """The highest cluster version that the node supports."""
     has_log: bool = True
-    """Whether it holds a copy of the log, or expects one. Observers do not."""
+    """Whether the node holds or expects to hold a replica of the log. Observers don't."""
     entries_filled: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """How many entries it has pulled into new replicas. Updated only while an owner is draining."""
+    """How many entries the node has pulled into new replicas. Updated only while an owner
+    drains.
+    """
     is_full: bool = False
-    """Whether it lacks the memory to fill its replicas."""
+    """Whether the node lacks the memory to fill its replicas."""
 
 
 _decode_advert: Decoder[RingAdvert] = Decoder(RingAdvert)
 
 NO_ADVERT = RingAdvert(participate=False)
-"""Stands for an announcement that is missing or does not decode."""
+"""Stands in for an announcement that is missing or malformed."""
 
 
 def advert_of(member: GossipMember) -> RingAdvert:
@@ -82,11 +86,11 @@ def _may_hold_log(member: GossipMember) -> bool:
 
 
 class RingMembership:
-    """This node's announcements, and those of all members.
+    """Publishes this node's `RingAdvert`, and interprets those of all members.
 
     Args:
         durable: Whether this node has a data directory.
-        is_excluded: Returns whether the cluster has excluded a node, so that it loses its vote.
+        is_revoked: Returns whether a node has been revoked, which costs it its vote.
     """
 
     def __init__(
@@ -109,15 +113,15 @@ class RingMembership:
         self._adverts: dict[bytes, RingAdvert] = {}
 
     def begin(self) -> None:
-        """Announce this node as its settings describe it."""
+        """Make the initial announcement, based on the settings."""
         self._announce()
 
     def end(self, departure: Departure = "") -> None:
-        """Announce that this node gives up its slots, and how it leaves the Raft group."""
+        """Announce that this node is giving up its slots, and how it will leave the Raft group."""
         self._announce(participate=False, departure=departure)
 
     def set_in_sync_epoch(self, epoch: int) -> None:
-        """Announce that all copies on this node are complete in a ring epoch."""
+        """Announce that all of this node's replicas are in sync as of a ring epoch."""
         self._announce(in_sync_epoch=epoch)
 
     def set_fill_progress(self, entries: int, is_full: bool) -> None:
@@ -125,11 +129,11 @@ class RingMembership:
         self._announce(entries_filled=entries, is_full=is_full)
 
     def set_writable(self, writable: bool) -> None:
-        """Announce whether the disk of this node accepts writes."""
+        """Announce whether this node's disk accepts writes."""
         self._announce(writable=writable)
 
     def set_has_log(self, has_log: bool) -> None:
-        """Announce whether this node holds a copy of the log."""
+        """Announce whether this node holds a replica of the log."""
         if has_log != self._own.has_log:
             self._announce(has_log=has_log)
 
@@ -139,9 +143,9 @@ class RingMembership:
         self._membership.ask(lambda gossip, now: gossip.set_state(STATE_RING, body, now))
 
     def with_log(self) -> list[NodeId]:
-        """Return the live members with a copy of the log. Cost: O(members).
+        """Return the live members that hold a replica of the log. Cost: O(members).
 
-        Those that are still starting are returned only if there are no others.
+        Members that aren't ready are returned only if there are no others.
         """
         able = [
             member
@@ -154,13 +158,13 @@ class RingMembership:
         return ready or [member.node_id for member in able]
 
     def lacks_log(self, node_id: NodeId) -> bool:
-        """Return whether a member announces that it has no copy of the log. Cost: O(members)."""
+        """Return whether a member has announced that it holds no log. Cost: O(members)."""
         return any(
             m.node_id == node_id and not self._advert(m).has_log for m in self._membership.members
         )
 
     def group(self) -> dict[NodeId, MemberHealth]:
-        """Return all members as the choice of voters sees them. Cost: O(members)."""
+        """Return the autopilot's view of the members that may hold a log. Cost: O(members)."""
         return {
             member.node_id: self._group_view(member)
             for member in self._membership.members
@@ -170,7 +174,7 @@ class RingMembership:
     def _group_view(self, member: GossipMember) -> MemberHealth:
         advert = self._advert(member)
         departure = advert.departure
-        # A node that gives up its vote announces that, and waits, before it leaves gossip.
+        # A node that gives up its vote announces this, and waits, before it leaves gossip.
         has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
         has_left = departure == "leave" or self._is_revoked(member.node_id)
         return MemberHealth(
@@ -186,14 +190,15 @@ class RingMembership:
         )
 
     def table(self) -> RingMemberTable:
-        """Return the members and this node's own health score, for the planner of the ring."""
+        """Return the members and this node's own health score, for the ring planner."""
         return RingMemberTable(self.views(), self._membership.core.score)
 
     def views(self) -> tuple[RingMemberView, ...]:
-        """Return all members as the planner of the ring sees them.
+        """Return the ring planner's view of all members.
 
-        A dead member counts as left if a newer one has its name and its address. Only one process
-        can use the address, so the old one has ended, and its copies with it.
+        A dead member counts as having left if a newer one has the same name and address. Only one
+        process
+        can use an address, so the old one must have exited and taken its replicas with it.
         """
         members = self._membership.members
         newest = {
@@ -228,7 +233,7 @@ class RingMembership:
         return tuple(views)
 
     def _advert(self, member: GossipMember) -> RingAdvert:
-        """Return a member's announcement. Each one is decoded only once."""
+        """Return a member's announcement, caching the decoded form."""
         for kind, body in member.states:
             if kind == STATE_RING:
                 if body not in self._adverts:

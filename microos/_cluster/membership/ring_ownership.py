@@ -1,14 +1,14 @@
-"""The replicated machine that assigns ring slots to nodes, and the leader's proposals for it.
+"""The state machine that assigns ring slots to nodes, and the leader's task that updates it.
 
-    log ──▶ OwnershipMachine ──▶ Ring: an immutable snapshot for look-ups
+    log ──▶ OwnershipMachine ──▶ Ring: an immutable snapshot for lookups
                   │
                   ▼ state
-    Proposer ── Planner (a core) ──▶ submit ──▶ log
+    OwnershipProposer ── RingPlanner (a core) ──▶ submit ──▶ log
                   ▲
-                  └ member table, reports of owners
+                  └ member table, owners' reports
 
-`ring/epochs.py` applies the commands, `ring/planner.py` decides which one is due. This module
-connects them with the log, the clock and the leadership.
+`ring/epochs.py` applies the commands, and `ring/planner.py` decides which one to issue next. This
+module connects the two to the log, the clock and the leader election.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from microos.settings import RingSettings
 NUMBER = 5
 
 REPORT = "microos.ring.report"
-"""Endpoint on the leader that receives the reports of owners."""
+"""The leader's endpoint for owners' `InSyncReport` messages."""
 
 decode_report: Decoder[InSyncReport] = Decoder(InSyncReport)
 
@@ -67,9 +67,9 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
         self._on_change = on_change
         self._scores = PlacementCache()
         self.state = RingState()
-        """The whole state, which is immutable."""
+        """The complete, immutable state."""
         self.ring = Ring()
-        """An immutable snapshot for look-ups, as applied by this member."""
+        """An immutable snapshot for lookups, as applied by this member."""
         self._frozen = b""
 
     def execute(
@@ -106,7 +106,7 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
         self._on_change(self.ring)
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(slots), and a table."""
+        """Assert all invariants. Cost: O(slots), plus computing one placement table."""
         self.state.check()
         self.ring.check()
         assert self.ring == self.state.ring()
@@ -119,15 +119,14 @@ def _frozen(state: RingState) -> bytes:
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class OwnershipProposer:
-    """Submits the planner's commands while this node leads the Raft group.
+    """Submits the planner's commands while this node is the Raft leader.
 
     Args:
-        state: Returns the machine's state, as applied here.
+        state: Returns the machine's state, as applied on this node.
         seen: Returns the members and this node's own health score.
-        leads: Whether this node leads the Raft group.
-        submit: Commits one command of the machine and returns its result, or raises the errors of
-            `kernel.log.execute`.
-        observe: Called with each note of the planner.
+        leads: Returns whether this node is the leader.
+        submit: Commits a command and returns its result, with the errors of `kernel.log.execute`.
+        observe: Called with each of the planner's diagnostic events.
     """
 
     clock: Clock
@@ -143,23 +142,24 @@ class OwnershipProposer:
         self._notified = trio.Event()
 
     def notify(self) -> None:
-        """Run the planner now, because leader, members or ring have changed."""
+        """Run the planner now, because the leader, the members or the ring has changed."""
         self._notified.set()
 
     def report(self, report: InSyncReport) -> None:
-        """Process an owner's report of its copies; ignored unless this node leads.
+        """Process an owner's report on its replicas. Only the leader acts on it.
 
-        Owners repeat their reports while one of their slots is joint, so a new leader gets them.
+        Owners repeat their reports while any of their slots is joint, so a new leader gets them
+        too.
         """
         if self._planner is not None:
             self._planner.receive(report, self.clock.now())
             self.notify()
 
     def reported(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
-        """Process a call with an owner's report.
+        """Serve a call to `REPORT`.
 
         Raises:
-            RemoteProtocolError: The body is not a report.
+            RemoteProtocolError: If the body isn't a report.
         """
         report = decode_report(body)
         if report.owner.node_id == sender:
@@ -182,7 +182,7 @@ class OwnershipProposer:
                     await self._notified.wait()
 
     async def _plan(self, planner: RingPlanner) -> bool:
-        """Submit the command that the planner finds due; return whether there was one."""
+        """Submit the planner's next command, and return whether there was one."""
         now = self.clock.now()
         planner.receive(self.state(), now)
         planner.receive(self.seen(), now)

@@ -1,9 +1,9 @@
-"""The configured seeds: their addresses, their problems, and their role in bootstrap.
+"""Resolves the configured seeds, diagnoses their problems, and derives the bootstrap acceptors.
 
-A seed is HOST:PORT. The host may be a name that does not resolve yet, or that has several
-addresses. Gossip joins at every address found. While no member is known at one of them, the names
-are resolved again, because the seeds may have moved. Bootstrap waits until all names are resolved,
-because every node must use the same list of acceptors.
+A seed has the form `HOST:PORT`, where the host may be a DNS name that doesn't resolve yet or that
+has several addresses. Gossip joins through every address found. As long as any of them has no known
+member, the names are resolved again in case the seeds have moved. Bootstrap waits until all names
+have resolved, because every node must use the same list of acceptors.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from microos.settings import Settings
 
 
 class SeedResolver:
-    """Resolves the seeds of one node, and lets gossip join at their addresses."""
+    """Resolves a node's seeds, and passes their addresses to gossip."""
 
     def __init__(self, runtime: Runtime, settings: Settings, members: MemberDirectory) -> None:
         self._clock = runtime.clock
@@ -30,12 +30,12 @@ class SeedResolver:
         self._settings = settings
         self._members = members
         self._found: dict[str, tuple[Address, ...]] = {}
-        """Addresses of the seeds whose names have been resolved."""
+        """The addresses of each seed that has been resolved."""
         self.resolved = trio.Event()
         """Set once all names are resolved."""
 
     async def resolve(self) -> None:
-        """Resolve all names, and join at new addresses."""
+        """Resolve all seeds, and join through any new addresses."""
         for seed in self._settings.seeds:
             before = self._found.get(seed, ())
             if before and is_literal(seed):
@@ -67,26 +67,26 @@ class SeedResolver:
 
     @property
     def has_names(self) -> bool:
-        """Whether some seeds are names, whose addresses may change."""
+        """Whether any seed is a DNS name, whose addresses may change."""
         return not all(map(is_literal, self._settings.seeds))
 
     def acceptors(self) -> tuple[Address, ...]:
-        """Return the addresses that vote in bootstrap, sorted; empty if this node only joins."""
+        """Return the sorted addresses that vote in bootstrap, or none if this node only joins."""
         if self._settings.bootstrap != "seeds" or self._is_only_a_name():
             return ()
         return tuple(sorted(self._addresses()))
 
     def problems(self, me: Address, name: str, missing: Mapping[Address, JoinOutcome]) -> list[str]:
-        """Return one sentence for each known problem of the seeds.
+        """Return one sentence for each known problem with the seeds.
 
         Args:
-            me: Address of this node.
-            name: Name of this node.
-            missing: Seeds without a live member, each with its last answer.
+            me: This node's address.
+            name: This node's name.
+            missing: The outcome of the last join attempt for each seed without a live member.
         """
         unresolved = [seed for seed in self._settings.seeds if seed not in self._found]
         found = [f"{seed} does not resolve to an address" for seed in unresolved]
-        # Seeds with the same problem share a sentence. Refusals come first.
+        # Seeds with the same problem share a sentence, and rejections come first.
         alike: dict[str, list[str]] = {}
         for address, answer in sorted(missing.items(), key=lambda each: not each[1].is_refusal):
             problem = self._problem(answer, me, name)
@@ -95,7 +95,7 @@ class SeedResolver:
         return found + [f"{', '.join(seeds)}: {problem}" for problem, seeds in alike.items()]
 
     def bootstrap_problems(self, me: Address) -> list[str]:
-        """Return why no cluster can be created with these seeds."""
+        """Return the reasons why these seeds can't bootstrap a cluster."""
         if self._settings.bootstrap == "join" and self._addresses() == {me}:
             return [f"the only seed {me} is this node itself; name another node"]
         if self._settings.bootstrap == "seeds" and self._is_only_a_name():
@@ -106,7 +106,7 @@ class SeedResolver:
         return []
 
     def _problem(self, answer: JoinOutcome, me: Address, name: str) -> str:
-        """Explain the answer of a seed; return an empty string if it only needs more time."""
+        """Explain a join outcome, or return an empty string if the seed just needs more time."""
         label = self._settings.cluster
         match answer.outcome:
             case "ok" | "rejected:leave":
@@ -157,10 +157,11 @@ class SeedResolver:
                 return f"refuses this node ({outcome.removeprefix('rejected:')})"
 
     def waiting(self, me: Address, *, is_well: bool) -> str:
-        """Return what this node waits for before it belongs to a cluster.
+        """Describe what this node is waiting for before it can belong to a cluster.
 
         Args:
-            is_well: No seed has a problem. Then the list of seeds itself may be wrong.
+            seeds_ok: Whether all seeds look healthy, in which case the seed list itself may be
+                wrong.
         """
         seeds = ", ".join(self._settings.seeds)
         if not seeds and self._settings.raft.observer:
@@ -183,7 +184,7 @@ class SeedResolver:
 
 
 def is_literal(seed: str) -> bool:
-    """Return whether HOST:PORT needs no name resolution: an IP address or this machine."""
+    """Return whether `HOST:PORT` needs no DNS lookup, being an IP address or localhost."""
     try:
         ipaddress.ip_address(parse_address(seed).host)
     except ValueError:

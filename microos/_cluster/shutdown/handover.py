@@ -1,8 +1,8 @@
-"""Tracks the data that a stopping node still has to hand over to the nodes that stay.
+"""Tracks the data that a stopping node still has to hand over to the remaining nodes.
 
 Features move their own data. Each registers a function that returns its `HandoverBacklog`
-(`kernel.shutdown.add_handover`), and `HandoverTracker` polls these functions to decide when the node may
-exit:
+(`kernel.shutdown.add_handover`), and `HandoverTracker` polls these functions to decide when the
+node may exit:
 
     no backlog                            complete
     no node can take it                   warn that in-memory data is dropped; exit normally
@@ -31,7 +31,7 @@ REMEDIES = {
     "timeout": "raise or unset shutdown.drain_timeout",
     "aborted": "let the handover finish before you stop a node a second time",
 }
-"""The advice in a `ShutdownError`, by its reason."""
+"""The advice to include in a `ShutdownError`, keyed by its reason."""
 
 
 class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +42,7 @@ class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
     description: str
     """Names the data in logs and errors, such as `3000 keys in 412 slots`."""
     has_recipient: bool
-    """Whether a node that stays could take the data. If not, the node warns and doesn't wait."""
+    """Whether a remaining node could take the data. If not, this node warns and doesn't wait."""
     marker: object = None
     """Any change of this value also counts as progress, for work that `remaining` is too coarse
     to show."""
@@ -53,12 +53,12 @@ class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HandoverTracker:
-    """The progress of all handovers during one shutdown.
+    """Tracks the progress of all handovers during one shutdown.
 
     Args:
-        backlogs: By feature name, a function that returns its backlog, or None if it has none.
+        backlogs: Maps each feature's name to a function that returns its backlog, or None.
         note: Reports a diagnostic event.
-        now: When the shutdown began.
+        now: When the shutdown started.
     """
 
     def __init__(
@@ -105,10 +105,11 @@ class HandoverTracker:
         return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
 
     def conclude(self, node_name: str, reason: str) -> ShutdownError | None:
-        """Log what the last poll found left behind, and return an error if it could have moved.
+        """Log any data that is left behind, and return an error if it could have been moved.
 
         Args:
-            reason: Why waiting ended early; a key of `REMEDIES`, or empty if it didn't.
+            reason: Why waiting ended early, as a key of `REMEDIES`, or an empty string if it
+                didn't.
         """
         at_risk = []
         for name, backlog in self._current.items():

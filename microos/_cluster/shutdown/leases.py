@@ -1,13 +1,13 @@
-"""Keeps each lease until the code that it protects has ended, also while the node shuts down.
+"""Holds each lease until the code that it protects has finished, even during shutdown.
 
     stopping   no new events, elections or leader tasks; running leader tasks are cancelled
-       │       calls, and the code that held a lease when the last call ended, finish
-    closed     no new locks either; the locks that this code took in the meantime are released
+       │       calls finish, and so does any code that held a lease when the last call ended
+    closed     no new locks either; any locks that this code took in the meantime are released
        │       the grace period ends: sessions that still protect code are left to expire
     done       the cluster has acknowledged the releases
 
-Locks, leaderships and partitions are released by their owners as soon as their own code ends, and
-their sessions are renewed until then. This module only decides how long the node waits for that.
+Locks, leaderships and partitions are released by their owners as soon as their own code finishes,
+and their sessions are renewed until then. This module only decides how long the node waits.
 """
 
 from __future__ import annotations
@@ -80,11 +80,11 @@ class LeaseTracker:
         self._changed = trio.lowlevel.ParkingLot()
 
     def hold(self, owner: object, title: str, session: NodeSession) -> None:
-        """Record that code starts to run under a lease. `title` names the lease in the log."""
+        """Record that code has started running under a lease, which `title` names in the log."""
         self._held[owner] = title, session
 
     def drop(self, owner: object) -> None:
-        """Record that the code has ended, or that its lease is lost."""
+        """Record that the code has finished, or that its lease is lost."""
         del self._held[owner]
         self._changed.unpark_all()
 

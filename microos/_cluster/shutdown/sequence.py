@@ -31,10 +31,12 @@ from microos.errors import ShutdownError
 from microos.gossip.diagnostics import LeaveCompleted
 
 POLL_INTERVAL = 0.05
-"""Seconds between two polls of the handovers."""
+"""Seconds between polls of the handovers."""
 
 CLEANUP_TIMEOUT = 15.0
-"""Seconds for all `on_leave` tasks together, in case one hangs. They hold no application data."""
+"""The total number of seconds for the `on_leave` tasks, in case one hangs. They hold no user
+data.
+"""
 
 SPREAD_TIMEOUT = 5.0
 """Seconds to wait for gossip to spread the departure."""
@@ -44,7 +46,7 @@ UNHEARD_BYE_TIMEOUT = 0.1
 
 
 class ShutdownSequence:
-    """Stops one node cleanly, with the steps that its features have registered."""
+    """Stops a node cleanly, running the steps that its features have registered."""
 
     def __init__(
         self,
@@ -74,7 +76,7 @@ class ShutdownSequence:
         self._aborted_at = inf
         self.leases = LeaseTracker(local.runtime, local.settings, probe)
         self.error: ShutdownError | None = None
-        """Set if the node gave up a handover that was possible."""
+        """Set if the node abandoned a handover that could have succeeded."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
         telemetry.follow(LeaveCompleted, self._departure_spread)

@@ -29,7 +29,7 @@ from microos.raft.configuration import is_voter, voters
 from microos.raft.quorum import failure_tolerance
 
 STOP_TIMEOUT = 5.0
-"""Seconds that a node which keeps its vote waits while no leader is working on a replacement."""
+"""Seconds that a node keeping its vote will wait while no leader is working on a replacement."""
 
 LEAVE_TIMEOUT = 20.0
 """Like `STOP_TIMEOUT`, for a node that leaves permanently. It is longer so that a sole voter
@@ -67,7 +67,7 @@ class VoteHandover:
         self._members.adverts.end("leave" if is_permanent else "stop")
 
     async def poll(self) -> bool:
-        """Ask the rest of the group whether it stays; return whether this node may go."""
+        """Check which other members are staying, and return whether this node may exit."""
         if self._node not in self._log.configuration.members() and not self._leads():
             return True
         members = self._log.configuration.members()
@@ -108,7 +108,7 @@ class VoteHandover:
         return is_led and bool(self._staying()) and not self._has_majority()
 
     def _is_complete(self) -> bool:
-        """Return whether the group works without this node, or waiting can't help."""
+        """Return whether the group can work without this node, or further waiting wouldn't help."""
         if not self._is_needed():
             return not any(pong.counts_on_sender for pong in self._pongs.values())
         configuration, staying = self._log.configuration, self._staying()
@@ -127,7 +127,7 @@ class VoteHandover:
         return not spares or failure_tolerance(configuration, staying) + spares < 0
 
     def backlog(self) -> HandoverBacklog | None:
-        """Return the vote as a backlog if it could have moved and hasn't."""
+        """Return the vote as a backlog if it could have been transferred but hasn't been."""
         if self._is_complete() or not self._is_replaceable():
             return None
         return HandoverBacklog(
@@ -170,9 +170,9 @@ class VoteHandover:
         return bool(configuration.voters) and failure_tolerance(configuration, confirmed) >= 0
 
     def _may_any_return(self) -> bool:
-        """Return whether a member of the group counts as dead, but could take part again.
+        """Return whether a member of the group is considered dead but could still come back.
 
-        If its process has ended, which a refused connection proves, it can return only with a data
+        If a refused connection has proven that its process exited, it can only return with a data
         directory.
         """
         views = self._members.adverts.group()

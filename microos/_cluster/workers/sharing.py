@@ -36,13 +36,13 @@ from microos.ring.epochs import DecommissionOwners
 from microos.settings import Settings
 
 POLL_INTERVAL = 0.05
-"""Seconds between two checks of the directory's lock, or of a starting replacement."""
+"""Seconds between checks of the directory's lock, or of a replacement worker that is starting."""
 
 RETRY_DELAY = 1.0
 """Seconds before a failed takeover or an unfinished cleanup is tried again."""
 
 REFRESH_INTERVAL = 0.2
-"""Minimum number of seconds between two reads of the registrations."""
+"""The minimum number of seconds between reads of the registrations."""
 
 RunMember = Callable[[Settings, SystemDisk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
 
@@ -138,10 +138,11 @@ class DirectorySharing:
             await self._look_for_successor(member)
 
     async def _follow_siblings(self, node: Kernel) -> None:
-        """Keep the live siblings as the seeds of `node`; as the member, clean up after the others.
+        """Use the live siblings as seeds for `node` and, if it's the member, clean up dead ones.
 
         Every process publishes its address before it reads those of the others, so of any two
-        processes at least one finds the other.
+        processes at
+        least one finds the other.
         """
         clock, changed = node.runtime.clock, trio.Event()
         node.members.on_change(lambda: changed.set())
@@ -168,7 +169,7 @@ class DirectorySharing:
                 await changed.wait()
 
     async def prepare_stop(self, own: Kernel) -> None:
-        """Run what must precede the shutdown of this process's own node."""
+        """Do whatever must happen before this process's own node shuts down."""
         with trio.CancelScope(shield=True):
             await self._wait_for_replacement(own)
             if not own.settings.raft.observer:
@@ -190,7 +191,7 @@ class DirectorySharing:
         if siblings.parent is None:
             return
         deadline = clock.now() + REPLACEMENT_STARTUP
-        # A server starts a replacement only after the old worker has exited, so somebody must go.
+        # A server starts a replacement only after the old worker has exited, so one must go first.
         is_replaced = self._has_had_siblings and has_reached_request_limit()
         with suppress(OSError):
             while own.readiness.is_ready and clock.now() < deadline:

@@ -1,15 +1,15 @@
-"""How the processes that share a directory find each other, and which directory that is.
+"""How the processes that share a directory locate it and discover each other.
 
     DIRECTORY/lock                 held by the process that runs the directory's member
     DIRECTORY/workers/             locked briefly to read or change the files below
-    DIRECTORY/workers/PID-RANDOM   one `WorkerRegistration` per process, locked while its node is open
+    DIRECTORY/workers/PID-RANDOM   a process's `WorkerRegistration`, locked while its node is open
 
-The directory is `data_dir`. Without one, the workers of a server share a temporary directory in the
-user's private runtime folder (`_net/local.py`), named after their parent process and their
+The directory is `data_dir`. Without one, a server's workers share a temporary directory in the
+user's private runtime directory (`_net/local.py`), named after their parent process and their
 services.
 
-The kernel releases a lock when its process exits, however it exits. A registration is therefore
-live exactly as long as it is locked, and neither a reused pid nor a leftover file can mislead.
+The OS releases a lock when its process exits, however it exits. A registration is therefore live
+for exactly as long as it is locked, and neither a reused PID nor a leftover file can fool us.
 """
 
 import fcntl
@@ -55,7 +55,7 @@ STATE, FLAGS, START_TIME, START_STACK = 3, 9, 22, 28
 
 
 class WorkerRegistration(msgspec.Struct, frozen=True):
-    """What one process tells the others that use its directory."""
+    """What a process publishes to the others that share its directory."""
 
     pid: int
     network: str
@@ -65,7 +65,7 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     """A digest of each cluster secret."""
     services: tuple[str, ...]
     node_id: NodeId = NodeId("")
-    """The id of the process's own node."""
+    """The ID of the process's own node."""
     is_observer: bool = False
     """Whether that node is an observer, as opposed to the directory's member."""
     addresses: tuple[Address, ...] = ()
@@ -120,10 +120,10 @@ class _UninheritedFile:
 
 
 class Siblings:
-    """This process's registration in a shared directory, and its view of the other ones.
+    """This process's registration in a shared directory, and its view of the other registrations.
 
     Args:
-        parent: The pid of the server whose worker this process is, if any.
+        parent: The PID of the server that this process is a worker of, if any.
     """
 
     def __init__(self, directory: Path, own: WorkerRegistration, parent: int | None) -> None:
@@ -144,11 +144,11 @@ class Siblings:
         """Register this process, and lock the directory if it is free.
 
         Returns:
-            The registration, or None if the process shares nothing; and the directory, or None if
-            a sibling holds it or there is none.
+            The registration, or None if the process shares nothing; and the directory, or None if a
+            sibling holds it or there is none.
 
         Raises:
-            StorageError: The directory is unusable, or in use by something other than a sibling.
+            StorageError: If the directory is unusable, or in use by something other than a sibling.
         """
         parent = parent_server()
         own = WorkerRegistration(
@@ -220,7 +220,7 @@ class Siblings:
     async def publish(
         self, addresses: Sequence[Address], node_id: NodeId, *, is_observer: bool
     ) -> None:
-        """Tell the siblings where the nodes of this process listen."""
+        """Publish the addresses that this process's nodes listen on."""
 
         def write() -> None:
             with self._locked():
@@ -232,7 +232,7 @@ class Siblings:
         await _in_thread(write)
 
     async def read(self) -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
-        """Return the live registrations, and the ended ones by path (None if unreadable)."""
+        """Return the live registrations, and the stale ones keyed by path (None if unreadable)."""
 
         def read() -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
             with self._locked():
@@ -241,7 +241,7 @@ class Siblings:
         return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
 
     async def remove(self, path: Path) -> None:
-        """Remove an ended registration."""
+        """Remove a stale registration."""
 
         def remove() -> None:
             with self._locked():
@@ -254,7 +254,7 @@ class Siblings:
         return self._lock is not None and not self._lock.is_locked()
 
     def staying(self, live: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
-        """Return the other workers that haven't begun to stop."""
+        """Return the other workers that aren't stopping."""
         return [each for each in live if each.pid != self._own.pid and not each.is_stopping]
 
     async def try_to_stop(self, able: Collection[NodeId], *, expects_replacement: bool) -> bool:
@@ -282,7 +282,7 @@ class Siblings:
         return await _in_thread(decide)
 
     async def close(self) -> None:
-        """End the registration. The last worker removes a temporary directory."""
+        """Unregister this process. The last worker also removes a temporary directory."""
 
         def close() -> None:
             with suppress(OSError), self._locked():
@@ -356,7 +356,9 @@ class Siblings:
         return live, ended
 
     def _started_recently(self) -> set[int]:
-        """Return the pids of the server's new processes that are younger than this node."""
+        """Return the PIDs of the server's recently spawned children that are newer than this
+        node.
+        """
         found = set()
         since = max(self._began, time.clock_gettime(time.CLOCK_BOOTTIME) - REPLACEMENT_STARTUP)
         for children in Path(f"/proc/{self.parent}/task").glob("*/children"):
@@ -398,11 +400,13 @@ def _network() -> str:
 
 
 def parent_server() -> int | None:
-    """Return the pid of the process whose worker this one is, or None if it isn't a worker.
+    """Return the PID of the server that this process is a worker of, or None if it isn't one.
 
     A worker is started by `multiprocessing` (uvicorn) or forked from the same application
-    (gunicorn, Celery). A shell, systemd and pytest-xdist execute their children instead, and those
-    have nothing to do with each other.
+    (gunicorn,
+    Celery). Shells, systemd and pytest-xdist exec their children instead, and those are unrelated
+    to
+    each other.
     """
     if any(runner in sys.modules for runner in TEST_RUNNERS):
         return None
@@ -423,9 +427,11 @@ def parent_server() -> int | None:
 
 
 def has_reached_request_limit() -> bool:
-    """Return whether the server recycles this worker, so that it will start another one.
+    """Return whether the server is recycling this worker, and will therefore start another.
 
-    Neither gunicorn nor uvicorn tells the application, but the object that handles SIGTERM knows.
+    Neither gunicorn nor uvicorn exposes this to the application, so we inspect the object that
+    handles
+    SIGTERM.
     """
     server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     with suppress(AttributeError, TypeError):
@@ -436,7 +442,7 @@ def has_reached_request_limit() -> bool:
 
 
 def _stat(pid: int) -> dict[int, str]:
-    """Return the fields of /proc/PID/stat by number; none if there is no such process."""
+    """Return the fields of /proc/PID/stat by number, or nothing if there is no such process."""
     try:
         line = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
@@ -466,9 +472,9 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
         (sys.argv, os.environ.get("PYTEST_CURRENT_TEST")),
     )
     digest = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
-    # The start time tells the parent from a later process with the same pid.
+    # The start time distinguishes the parent from a later process with the same PID.
     name = f"workers-{parent}-{_stat(parent).get(START_TIME, '0')}-{digest}"
-    # Each further node of this process gets another directory, and so another cluster.
+    # Each additional node in this process gets its own directory, and thus its own cluster.
     for number in count():
         directory = root / f"{name}-{number}"
         if _claims.setdefault(directory, own) is own:
@@ -483,7 +489,7 @@ os.register_at_fork(after_in_child=_claims.clear)
 
 
 def _remove_directory(directory: Path) -> None:
-    """Rename the directory first, so that a starting worker finds all of it or nothing."""
+    """Rename the directory before deleting it, so that a starting worker sees all of it or none."""
     removed = directory.with_name(f"workers-0-1-{os.urandom(8).hex()}")
     directory.rename(removed)
     shutil.rmtree(removed, ignore_errors=True)
