@@ -80,7 +80,9 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """
 
     name: str
+    """The name of the group, as passed to `Service.on`."""
     patterns: tuple[str, ...]
+    """The topic patterns that the group consumes."""
     consumers: tuple[str, ...]
     """The node name of each consumer in the group."""
     lag: int
@@ -98,9 +100,8 @@ class Events(Handle):
     and
     `durable=True`.
 
-    Reads can be cancelled without side effects. If you cancel `retry`, `delete_group` or
-    `retention`,
-    the change may still take effect.
+    Don't instantiate this class yourself. Reads can be cancelled without side effects, but if you
+    cancel `retry`, `delete_group` or `retention`, the change may still take effect.
 
     Example:
         >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
@@ -110,11 +111,7 @@ class Events(Handle):
     """
 
     def __init__(self, kernel: Kernel, messages: MessageBus, *, name: str, origin: str) -> None:
-        """Internal: use `node.event` instead.
-
-        Args:
-            origin: The name of this node's service, or of the node if it has none.
-        """
+        """`origin` is the name of this node's service, or of the node if it has none."""
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
@@ -569,9 +566,8 @@ class Events(Handle):
 class Topic(Handle, Generic[T]):
     """A typed handle for publishing and subscribing to durable events on one topic.
 
-    Create one with `Events.topic`. If you cancel `publish` or `publish_many`, the events may still
-    be
-    stored, so give them ids if you intend to retry.
+    Don't instantiate this class; call `Events.topic`. If you cancel `publish` or `publish_many`,
+    the events may still be stored, so give them ids if you intend to retry.
 
     Example:
         >>> placed = node.event.topic("order.placed", int)
@@ -751,6 +747,8 @@ class EventReader(ClosableIterator[Event[T]]):
     It waits for new events indefinitely, and keeps retrying while the event store is unreachable.
     Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed to read the
     topic. Cancelling a task that is waiting for an event leaves the subscription open.
+
+    Don't instantiate this class yourself.
 
     Example:
         >>> placed = node.event.topic("order.placed", int)

@@ -233,7 +233,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
                 raise LimitError(
                     f"cannot create consumer group {body.group!r}: the limit is "
-                    f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event delete-group`",
+                    f"{limits.EVENT_GROUPS_MAX} groups; delete unused ones with `microos event "
+                    "delete-group`",
                     reason="count",
                 )
             partitions = [

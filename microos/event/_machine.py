@@ -272,8 +272,9 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             used = self._topics.get(topic, 0) + sum(c.topics.get(topic, 0) for c in self.closed)
             if used + size > quota:
                 raise LimitError(
-                    f"topic {topic!r} has {used} bytes of events, and its quota is {quota}; raise "
-                    "it with `microos event retention`, or wait until old events are removed",
+                    f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
+                    "raise the quota with `microos event retention`, or wait for old events to "
+                    "expire",
                     reason="quota",
                 )
 

@@ -43,7 +43,9 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     """
 
     topic: str
+    """The topic that the event was published to."""
     value: T
+    """The decoded payload."""
     key: str
     """The partition key, or an empty string. Events with the same key are handled in order."""
     id: str
@@ -58,6 +60,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     position: int
     """The event's offset in the log. Positions increase monotonically, but may have gaps."""
     metadata: dict[str, str] = {}
+    """The headers that the publisher attached."""
     content_type: str = ""
     """The media type of a pre-encoded value, or an empty string if microos encoded it."""
     trace: str = ""

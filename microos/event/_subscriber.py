@@ -228,9 +228,9 @@ class ConsumerGroups:
             if count:
                 self._expired.labels(name).inc(count)
                 advice = (
-                    "add members to the group, or keep events longer with `microos event retention`"
+                    "add consumers, or retain events longer with `microos event retention`"
                     if group.consumers
-                    else f"start a member of the group, or run `microos event delete-group {name}`"
+                    else f"start a consumer, or run `microos event delete-group {name}`"
                 )
                 self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
 

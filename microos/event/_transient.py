@@ -103,7 +103,9 @@ class Message(msgspec.Struct, Generic[T], frozen=True):
     """
 
     topic: str
+    """The topic that the message was published to."""
     value: T
+    """The decoded payload."""
 
 
 class MessageFailed(msgspec.Struct, frozen=True):
@@ -537,6 +539,8 @@ class MessageReader(ClosableIterator[Message[T]]):
     The reader buffers up to 1,024 messages or 16 MiB, and rejects further messages while it is
     full.
     Cancelling a task that is waiting for a message leaves the subscription open.
+
+    Don't instantiate this class yourself.
 
     Example:
         >>> async with node.subscribe("price.*", type=int) as messages:

@@ -1,4 +1,4 @@
-"""Locks with leases and fencing tokens."""
+"""Distributed locks and leader election, with leases and fencing tokens."""
 
 from typing import TYPE_CHECKING
 

@@ -1,12 +1,13 @@
-"""Tasks of a service that run on one of its instances at a time.
+"""Leader tasks: background functions that run on one instance of a service at a time.
 
-    wait for the leadership SERVICE.FUNCTION ─▶ run the function ─▶ resign ─▶ pause ─┐
-                    ▲                                                               │
-                    └───────────────────────────────────────────────────────────────┘
+    campaign in election SERVICE.FUNCTION ─▶ run the function ─▶ resign ─▶ back off ─┐
+                    ▲                                                                │
+                    └────────────────────────────────────────────────────────────────┘
 
-`Service.leader_task` declares them. A node resigns when its function ends or fails, and the next
-node in the queue starts the function at once. Each node doubles its own pause after every run, so a
-function that always fails does not use up the cluster. A long run makes the pause short again.
+They are declared with `Service.leader_task`. A node resigns when its function returns or raises,
+and the next candidate starts the function immediately. Each node backs off exponentially between
+its own runs, so that a function in a crash loop can't overload the cluster. A long run resets the
+backoff.
 
 A stopping node cancels the function, but resigns only once it has really ended, which for a thread
 can be much later (`_cluster/shutdown/leases.py`).
@@ -38,17 +39,17 @@ RESTART_BACKOFF = Backoff(1.0, 60.0)
 
 
 class LeaderTask(msgspec.Struct, frozen=True):
-    """A declared task. `Service.leader_task` describes it."""
+    """A function that was declared with `Service.leader_task`."""
 
     service: str
     name: str
     function: Callable[..., Any]
     timeout: float = math.inf
-    """A run may last forever."""
+    """Unlike an endpoint, a leader task has no time limit."""
 
     @property
     def title(self) -> str:
-        """The name of its election."""
+        """The name of the task's election."""
         return f"{self.service}.{self.name}"
 
     @property
@@ -57,11 +58,11 @@ class LeaderTask(msgspec.Struct, frozen=True):
 
 
 BoundLeaderTask = tuple[LeaderTask, Callable[..., Awaitable[Any]]]
-"""A task, and a function that runs it in the right thread."""
+"""A task, paired with a wrapper that runs it in the right thread."""
 
 
 class LeaderTaskStarted(msgspec.Struct, frozen=True):
-    """This node leads, and has started a task."""
+    """This node was elected and started a leader task."""
 
     _logged_as = ("info", "leader_task_started")
 
@@ -70,19 +71,19 @@ class LeaderTaskStarted(msgspec.Struct, frozen=True):
 
 
 class LeaderTaskEnded(msgspec.Struct, frozen=True):
-    """A task has ended on this node, or the node could not wait for the leadership."""
+    """A leader task ended on this node, or the node's campaign failed."""
 
     _logged_as = ("warning", "leader_task_ended")
 
     task: str
     why: str
     pause: float
-    """Until this node is a candidate again [s]."""
+    """Seconds until this node campaigns again."""
     traceback: str
 
 
 class LeaderTasks:
-    """Runs the leader tasks of one node."""
+    """Campaigns for and runs this node's leader tasks."""
 
     def __init__(self, kernel: Kernel, sync: Sync, tasks: Sequence[BoundLeaderTask]) -> None:
         self._sync = sync
@@ -128,6 +129,6 @@ class LeaderTasks:
             pause = RESTART_BACKOFF.delay(restarts)
             self._observe("sync", LeaderTaskEnded(task.title, why, pause, trace))
             await self._clock.sleep_until(self._clock.now() + pause)
-            # After a lost lease, the previous run may still be going on in its thread.
+            # After a lost lease, the previous run may still be executing in its thread.
             await activity.wait_ended()
             restarts += 1

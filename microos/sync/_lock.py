@@ -1,19 +1,19 @@
-"""A lock that is held while a block runs.
+"""Distributed locks that are held for the duration of an `async with` block.
 
     async with node.sync.lock("ledger", ttl=10.0, wait=30.0) as lease:
         await ledger.write(total, fence=lease.token)
 
-The queue of waiters is part of the replicated state. A waiter learns of its grant from its own
-node's copy of the log.
+The wait queue is part of the replicated state, and a waiter learns of its grant when its own node
+applies the log entry.
 
 The block runs in a cancel scope that is cancelled when the node's session ends. By the owner's
-clock this happens before the cluster may grant the lock to another owner. A process that was
-suspended for longer than its lease notices at its next checkpoint, or by `lease.check()`. If it
-still writes something then, a store that compares fencing tokens rejects it.
+clock, this happens before the cluster can grant the lock to anyone else. A process that was
+suspended for longer than its lease notices at its next checkpoint or call to `lease.check()`. If it
+manages to write something first, a store that checks fencing tokens rejects the write.
 
 Locks are not reentrant: each block is a separate owner.
 
-The leader of an election is the owner of a lock in the namespace `LEADERS`.
+A leader election is simply a lock in the `LEADERS` namespace.
 
 Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers);
 Kleppmann, "How to do distributed locking" (2016), fencing tokens.
@@ -65,22 +65,34 @@ from microos.sync._messages import (
 )
 
 LEADERS = "microos.leader"
-"""The namespace of elections."""
+"""The lock namespace that is used for leader elections."""
 
 RELEASE_TIMEOUT = 5.0
-"""Seconds that the end of a block waits for the release, which then continues in the background. A
-stopping node waits for it separately (`_cluster/shutdown/leases.py`)."""
+"""Seconds that leaving a block waits for the release, which then continues in the background. A
+stopping node waits for it separately (`_cluster/shutdown/leases.py`).
+"""
 
 RELEASE_BACKOFF = Backoff(0.1, RELEASE_TIMEOUT)
 
 
 class Lease(Handle):
-    """A held lock: its fencing token, and whether it is still held."""
+    """Proof that you hold a lock or a leadership, along with its fencing token.
+
+    Don't instantiate this class; entering a `Lock` returns a lease.
+
+    Example:
+        >>> async with node.sync.lock("ledger") as lease:
+        ...     lease.check()
+        ...     print(lease.name, lease.token > 0)
+        ledger True
+        >>> lease.lost
+        'released'
+    """
 
     name: str
-    """The name of the lock."""
+    """The name of the lock or election."""
     token: FencingToken
-    """Fencing token. Greater than the token of every earlier grant in the cluster."""
+    """The fencing token, which is greater than that of every earlier grant in the cluster."""
 
     def __init__(self, name: str, title: str, token: FencingToken, session: NodeSession) -> None:
         self.name = name
@@ -88,17 +100,17 @@ class Lease(Handle):
         self.token = token
         self._session = session
         self._revoked = False
-        """Whether the log has ended the lease."""
+        """Whether the Raft log has revoked the lease."""
         self._released = False
         self._must_stop = False
-        """Whether the owner, a leader task, has to return because its node is stopping."""
+        """Whether the owner, a leader task, must return because its node is stopping."""
 
     @property
     def lost(self) -> str:
-        """Why the owner must stop using the lock, or an empty string while it may continue.
+        """Why the owner must stop using the lock, or an empty string while the lease is valid.
 
         The reason is `expired`, `revoked` or `released`. A leader task also sees `stopping` when
-        its node shuts down; it keeps the leadership until it has returned.
+        its node shuts down, although it keeps the leadership until it returns.
         """
         if self._released:
             return "released"
@@ -109,21 +121,25 @@ class Lease(Handle):
 
     @any_thread
     def check(self) -> None:
-        """Raise if the lock may no longer be held. Call it before steps that must not run late.
+        """Raise an exception if the lease is no longer valid.
+
+        Threads can't be cancelled, so call this before any step that must not run after the lock
+        has been lost. It does no I/O and is thread-safe.
 
         Raises:
-            LeaseLostError: The lease has ended, or this is a leader task and its node is stopping.
+            LeaseLostError: If the lease has ended, or if it belongs to a leader task whose node is
+                stopping.
         """
         if self.lost == "stopping":
             raise LeaseLostError(
-                f"{self._title} is being handed over, because this node is stopping; return from "
+                f"{self._title} is being handed over because this node is stopping; return from "
                 "the leader task to release it",
                 reason="stopping",
             )
         if self.lost:
             raise LeaseLostError(
-                f"{self._title} was lost ({self.lost}), and another owner may hold it now; "
-                "acquire it again and check what was written",
+                f"{self._title} was lost ({self.lost}), and may have a new owner; reacquire it, "
+                "and check which of your writes took effect",
                 reason=self.lost,
             )
 
@@ -132,14 +148,20 @@ class Lease(Handle):
 
 
 class Sync(Handle):
-    """`node.sync`."""
+    """Distributed locks and leader election, available as `node.sync`.
+
+    Don't instantiate this class yourself. The methods that look up owners and leaders read this
+    node's replica of the state, so they may lag slightly behind the cluster. Cancelling `owners`
+    has no side effects.
+
+    Example:
+        >>> async with node.sync.lock("ledger", ttl=10.0, wait=5.0) as lease:
+        ...     node.sync.owner("ledger").token == lease.token
+        True
+    """
 
     def __init__(self, kernel: Kernel, settings: SyncSettings, node: str) -> None:
-        """Register the locks.
-
-        Args:
-            node: The name of this node.
-        """
+        """Register the lock state machine. `node` is the name of this node."""
         self._kernel = kernel
         self._node = node
         self._machine = LockMachine()
@@ -150,7 +172,7 @@ class Sync(Handle):
         self._owners = count(1)
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = WatchRegistry()
-        """Of elections."""
+        """The open `watch_leader` iterators, by election name."""
         kernel.machines.register(self._machine, self._on_event)
         kernel.telemetry.add_queues(self._queues)
 
@@ -165,36 +187,40 @@ class Sync(Handle):
         shared: bool = False,
         namespace: str = "default",
     ) -> Lock:
-        """Return a lock. Hold it with `async with`.
+        """Return a distributed lock, which you acquire by entering it with `async with`.
 
-        Waiters get it in order of arrival. A writer that waits for a shared lock lets no further
-        reader in.
+        Waiters are served in FIFO order, so a writer that is waiting for a shared lock keeps new
+        readers out. Locks are not reentrant. See `Lock` for the exceptions that entering and
+        leaving the block can raise.
 
         Args:
-            name: 1 to 256 characters. Each namespace has its own names.
-            ttl: How long the lock stays taken after its owner stops responding [s]. Default:
-                `sync.ttl`. At least two election timeouts are used, so that an election does not
-                end the lock.
-            wait: Longest wait for the lock [s]. 0 tries once, inf waits forever. Default:
-                `sync.wait`.
-            limit: How many owners may hold the lock at once. 1 is an exclusive lock, more make it a
-                semaphore. If owners pass different limits, the lowest one counts.
-            shared: Hold the lock together with all others that share it, as readers do.
+            name: The name of the lock, 1 to 256 characters long.
+            ttl: Seconds for which the lock stays held after its owner stops responding. Defaults to
+                the `sync.ttl` setting. It is rounded up to two election timeouts if necessary, so
+                that the lock survives a Raft election.
+            wait: Seconds to wait for the lock. Pass 0 to try only once, or `math.inf` to wait
+                forever. Defaults to the `sync.wait` setting.
+            limit: The number of owners that may hold the lock concurrently. The default of 1 makes
+                it a mutex, and a higher number makes it a semaphore. If owners pass different
+                limits, the lowest one applies.
+            shared: If true, acquire a read lock, which can be held together with other shared
+                owners but not with an exclusive one.
+            namespace: The scope of `name`, `"default"` unless you pass another. Locks in different
+                namespaces are independent.
 
         Raises:
-            LimitError: The name is empty or too long.
-            TypeError: An argument has the wrong type.
-            ValueError: A number is out of range, or a shared lock has a limit.
+            LimitError: If `name` is empty or too long.
+            TypeError: If an argument has the wrong type.
+            ValueError: If a number is out of range, or if you pass both `shared` and `limit`.
 
-        Raises (on entering):
-            UnavailableError: The lock is taken (`taken`, with wait=0) or was not free within
-                `wait` (`deadline`).
-            NoQuorumError: No majority of the voters responded, or the node is shutting down
-                (`stopped`).
-            LimitError: There are too many locks or waiters.
-
-        Raises (on leaving):
-            LeaseLostError: The lock was lost before the block ended, and the block was cancelled.
+        Example:
+            >>> async with node.sync.lock("ledger"):
+            ...     try:
+            ...         async with node.sync.lock("ledger", wait=0):
+            ...             pass
+            ...     except microos.UnavailableError as error:
+            ...         print(error.reason)
+            taken
         """
         ttl = self._settings.ttl if ttl is None else ttl
         wait = self._settings.wait if wait is None else wait
@@ -203,62 +229,89 @@ class Sync(Handle):
         require_seconds("wait", wait)
         if not 0 < len(name) <= limits.LOCK_NAME_LENGTH:
             raise LimitError(
-                f"a lock name has 1 to {limits.LOCK_NAME_LENGTH} characters, found {len(name)}"
+                f"a lock name must have 1 to {limits.LOCK_NAME_LENGTH} characters, got {len(name)}"
             )
         if not (ttl > 0 and math.isfinite(ttl)):
-            raise ValueError(f"ttl must be positive and finite, found {ttl}")
+            raise ValueError(f"ttl must be positive and finite, got {ttl}")
         if not wait >= 0:
-            raise ValueError(f"wait must be 0 or more, found {wait}; use inf to wait forever")
+            raise ValueError(f"wait must not be negative, got {wait}; use inf to wait forever")
         if not (isinstance(limit, int) and 1 <= limit <= limits.LOCK_OWNERS_MAX):
             raise ValueError(
-                f"limit must be a whole number from 1 to {limits.LOCK_OWNERS_MAX}, found {limit!r}"
+                f"limit must be an integer from 1 to {limits.LOCK_OWNERS_MAX}, got {limit!r}"
             )
         if shared:
             if limit != 1:
-                raise ValueError("a shared lock has no limit; pass either shared or limit")
+                raise ValueError("a shared lock can't have a limit; pass either shared or limit")
             limit = limits.LOCK_OWNERS_MAX
         return Lock(self, name, namespace, ttl, wait, limit)
 
     @any_thread
     def owner(self, name: str, *, namespace: str = "default") -> LockOwner | None:
-        """Return the owner of a lock, as this node knows it, or None if it is free. No I/O.
+        """Return the owner of a lock, or None if it is free. This does no I/O.
 
-        If there are several owners, return the one that has held it longest.
+        If the lock has several owners, this returns the one that has held it longest.
+
+        Args:
+            name: The name of the lock.
+            namespace: The namespace that was passed to `lock`, `"default"` unless you pass another.
         """
         return self._machine.owner(namespace, name)
 
     def owners(self) -> tuple[LockOwner, ...]:
-        """Return the owners of all locks and elections, as this node knows them. No I/O."""
+        """Return the owners of all locks and elections, sorted by namespace and name."""
         return self._machine.owners()
 
     @any_thread
     def leader(self, name: str, *, ttl: float | None = None, wait: float = math.inf) -> Lock:
-        """Return a block that runs while this node leads.
+        """Return a lock that campaigns for the leadership of an election when you enter it.
 
-            async with node.sync.leader("scheduler") as lease: ...
+        Entering the block waits until this candidate is elected, and leaving it resigns. It raises
+        the same exceptions as any other `Lock`. An election is independent of a lock with the same
+        name.
 
-        Entering it waits until no other block leads. The end of the block resigns. The arguments
-        and the errors are those of `lock`. A lock of the same name is independent.
+        Args:
+            name: The name of the election, 1 to 256 characters long.
+            ttl: Seconds for which the leadership is kept after the leader stops responding.
+                Defaults to the `sync.ttl` setting.
+            wait: Seconds to wait to be elected. The default is to wait forever.
+
+        Example:
+            >>> async with node.sync.leader("scheduler") as lease:
+            ...     node.sync.leader_of("scheduler").token == lease.token
+            True
         """
         return self.lock(name, ttl=ttl, wait=wait, namespace=LEADERS)
 
     @any_thread
     def leader_of(self, name: str) -> LockOwner | None:
-        """Return the leader, as this node knows it, or None. No I/O."""
+        """Return the current leader of an election, or None if there isn't one. This does no I/O.
+
+        Args:
+            name: The name of the election.
+        """
         return self.owner(name, namespace=LEADERS)
 
     @any_thread
     def watch_leader(self, name: str) -> Watch[LockOwner | None]:
-        """Watch an election: an async iterator that gives the leader, then each newer one.
+        """Return an async iterator that yields an election's current leader, and then each change.
 
-            async with node.sync.watch_leader("scheduler") as leaders:
-                async for leader in leaders: ...
+        It yields None while there is no leader. A slow reader may skip intermediate leaders, but
+        always receives the latest one.
 
-        A slow reader skips leaders, and always gets the newest one.
+        Args:
+            name: The name of the election.
+
+        Example:
+            >>> async with node.sync.watch_leader("scheduler") as leaders:
+            ...     print(await anext(leaders))
+            ...     async with node.sync.leader("scheduler"):
+            ...         print((await anext(leaders)).name)
+            None
+            scheduler
         """
         return self._watches.watch(name, lambda: self.leader_of(name))
 
-    # For Lock.
+    # Used by `Lock`.
 
     def _on_event(self, event: object) -> None:
         if (
@@ -284,7 +337,30 @@ class Sync(Handle):
 
 
 class Lock(Handle):
-    """A lock to hold with `async with`. Made by `node.sync.lock`."""
+    """A single-use async context manager that holds a distributed lock while its block runs.
+
+    Don't instantiate this class; call `Sync.lock` or `Sync.leader`. Entering it acquires the lock
+    and returns a `Lease`, and leaving it releases the lock. If the lease is lost in between, the
+    block is cancelled.
+
+    If you cancel a task while it is waiting for the lock, it leaves the queue, and releases the
+    lock if that was granted in the meantime.
+
+    Raises:
+        UnavailableError: On entry, if the lock is held and `wait` is 0 (reason `taken`), or if it
+            didn't become free in time (reason `deadline`).
+        NoQuorumError: On entry, if a majority of the voters didn't respond, or if the node is
+            shutting down (reason `stopped`).
+        LimitError: On entry, if the cluster has too many locks.
+        OverloadedError: On entry, if the lock has too many waiters.
+        LeaseLostError: On exit, if the lease was lost before the block finished.
+
+    Example:
+        >>> lock = node.sync.lock("ledger", wait=5.0)
+        >>> async with lock as lease:
+        ...     print("holding", lease.name)
+        holding ledger
+    """
 
     def __init__(
         self, sync: Sync, name: str, namespace: str, ttl: float, wait: float, limit: int
@@ -294,18 +370,18 @@ class Lock(Handle):
         self._clock = sync._kernel.runtime.clock
         self._name = name
         self._title = f"{'leadership' if namespace == LEADERS else 'lock'} {name!r}"
-        """For error messages."""
+        """How error messages refer to this lock."""
         self._namespace = namespace
         self._ttl = ttl
         self._wait = wait
         self._limit = limit
-        self._owner = next(sync._owners)  # Unique even if several threads ask.
+        self._owner = next(sync._owners)  # Unique even when called from several threads.
         self._scope = trio.CancelScope()
         self._stop_watching: Callable[[], None] = do_nothing
         self._session: NodeSession | None = None
         self._token: FencingToken | None = None
         self._asked = False
-        """Whether the log may contain this owner, as the holder or in the queue."""
+        """Whether the Raft log may contain this owner, either as a holder or as a waiter."""
         self._changed = trio.Event()
         self._lease: Lease | None = None
         self._process = forks.process
@@ -313,7 +389,7 @@ class Lock(Handle):
     async def __aenter__(self) -> Lease:
         if self._session is not None:
             raise RuntimeError("a lock can be entered only once; call node.sync.lock() again")
-        if self._namespace == LEADERS:  # A candidate may wait for days, which is no slow request.
+        if self._namespace == LEADERS:  # Don't trace a campaign, which may take days.
             lease = await self._acquire()
         else:
             with self._kernel.telemetry.recorder.span(
@@ -342,7 +418,7 @@ class Lock(Handle):
         if lost:
             self._forget(self._lease._session)
         else:
-            released = self._release(self._lease)  # Before the scope ends, which may raise.
+            released = self._release(self._lease)  # Do this first, as leaving the scope may raise.
         swallowed = bool(self._scope.__exit__(kind, error, traceback))
         if not lost:
             await self._wait_released(released, error)
@@ -355,11 +431,11 @@ class Lock(Handle):
             with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
                 await released.wait()
         except trio.Cancelled:
-            # A cancellation must not replace the exception of the block. Nurseries do the same.
+            # As in a nursery, cancellation must not replace the block's own exception.
             if error is None:
                 raise
 
-    # Events from the log for this owner.
+    # State machine events that concern this owner.
 
     def _on_granted(self, token: FencingToken) -> None:
         self._token = token
@@ -372,7 +448,7 @@ class Lock(Handle):
         self._changed.set()
 
     def _refresh(self, machine: LockMachine) -> None:
-        """Read this owner's state from the machine. A snapshot replaced the events of the log."""
+        """Reread this owner's state after a snapshot, which skips the individual events."""
         assert self._session is not None
         token = machine.token_of(self._namespace, self._name, self._session.id, self._owner)
         if token is not None:
@@ -385,7 +461,7 @@ class Lock(Handle):
     async def _acquire(self) -> Lease:
         """Acquire the lock, unless the node shuts down first."""
         leases = self._kernel.shutdown.leases
-        # Running code may need locks to finish, whereas a leadership would be new work.
+        # Running code may need locks in order to finish, whereas a leadership would be new work.
         phase = leases.stopping if self._namespace == LEADERS else leases.closed
         if not phase.is_reached:
             leases.expect_release(self)
@@ -398,14 +474,14 @@ class Lock(Handle):
 
     def _stopped(self) -> NoQuorumError:
         return NoQuorumError(
-            f"{self._title} was not acquired, because the node is stopping or has stopped; use it "
-            "inside the block that opens the node",
+            f"{self._title} was not acquired because the node is stopping or has stopped; acquire "
+            "it while the node is open",
             reason="stopped",
         )
 
     async def _queue_up(self, phase: ShutdownPhase) -> Lease:
         started = self._clock.now()
-        # With wait=0 the request still needs time to reach the leader and come back.
+        # Even with wait=0, the request needs time for a round trip to the leader.
         latest_answer = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
         while True:
             session = self._session = await self._kernel.log.session(
@@ -416,17 +492,18 @@ class Lock(Handle):
             except MicroosError:
                 if not session.lost or self._clock.now() >= started + self._wait:
                     raise
-                # This node was cut off for longer than the ttl. Join the queue again.
+                # This node was partitioned for longer than the TTL, so queue up again.
 
     async def _acquire_in(
         self, session: NodeSession, phase: ShutdownPhase, latest_answer: float, deadline: float
     ) -> Lease:
-        """Acquire the lock in a session.
+        """Acquire the lock within one session.
 
         Args:
-            phase: A grant that crosses this phase of a shutdown is given back.
-            latest_answer: Deadline of the request to join the queue.
-            deadline: End of the wait in the queue.
+            phase: If shutdown reaches this phase before the grant arrives, the lock is released
+                again.
+            request_deadline: The deadline for the request to join the queue.
+            deadline: The deadline for waiting in the queue.
         """
         self._token = None
         self._sync._locks[session.id, self._owner] = self
@@ -451,7 +528,7 @@ class Lock(Handle):
         return Lease(self._name, self._title, self._token, session)
 
     async def _ask(self, session: NodeSession, deadline: float) -> None:
-        """Request the lock; return once it is granted or this owner is in the queue."""
+        """Request the lock, and return once it is granted or this owner is queued."""
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
         command = AcquireLock(
@@ -463,7 +540,7 @@ class Lock(Handle):
                 LockMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
-            # Not uncertain for the caller: `CancelAcquire` undoes the request if it was committed.
+            # The caller's outcome is definite, because `CancelAcquire` undoes a committed request.
             raise NoQuorumError(f"{self._title} was not acquired: {error}") from error
         except Exception:  # It was rejected or never sent, so there is nothing to cancel.
             self._asked = False
@@ -480,8 +557,8 @@ class Lock(Handle):
         """Wait in the queue until the lock is granted, the deadline passes or the session ends.
 
         Raises:
-            NoQuorumError: This node no longer follows the log. It would not learn of its grant,
-                and the lock would stay taken without an owner.
+            NoQuorumError: If this node no longer follows the log. It would miss its grant, and the
+                lock would stay held with nobody using it.
         """
         while self._token is None and not session.lost:
             self._changed = trio.Event()
@@ -505,10 +582,10 @@ class Lock(Handle):
             each is not self and each._title == self._title and each._token is not None
             for each in self._sync._locks.values()
         )
-        owner = "this node holds it itself" if is_here else "its owner still holds it"
+        owner = "this node already holds it" if is_here else "its owner still holds it"
         return UnavailableError(
-            f"{self._title} was not free within {self._wait:g} s, because {owner}; try again or "
-            "wait longer",
+            f"{self._title} was not acquired within {self._wait:g} s because {owner}; try again, "
+            "or pass a longer `wait`",
             reason="deadline",
         )
 
@@ -518,7 +595,7 @@ class Lock(Handle):
     # Releasing.
 
     def _release(self, lease: Lease) -> trio.Event:
-        """Start to release the lock; return an event that is set once this is committed."""
+        """Start releasing the lock, and return an event that is set once that is committed."""
         lease._released = True
         command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
         return self._start_release(lease._session, command)
@@ -530,7 +607,8 @@ class Lock(Handle):
         self._kernel.shutdown.leases.expect_release(done)
 
         async def release() -> None:
-            # A failing node cancels the blocks that it holds for other threads, which run on.
+            # A failing node cancels the blocks that it holds on behalf of other threads, but those
+            # threads keep running, so the lock must not be released.
             await trio.lowlevel.checkpoint_if_cancelled()
             await self._submit_release(session, command)
             self._kernel.shutdown.leases.settle(done)
@@ -542,10 +620,11 @@ class Lock(Handle):
     async def _submit_release(
         self, session: NodeSession, command: ReleaseLock | CancelAcquire
     ) -> None:
-        """Submit a command until it is committed or the session has ended, which frees its locks.
+        """Retry a command until it is committed or the session ends, which also frees the lock.
 
-        A node whose disk is full or hangs does not see that an entry is committed. So the leader
-        answers every attempt after the first. A member that is cut off from it asks another one.
+        A node whose disk is full or hanging doesn't see entries being committed, so retries ask the
+        leader for the result. A member that is partitioned from the leader goes through another
+        member.
         """
         self._forget(session)
         retries = 0

@@ -1,11 +1,11 @@
-"""State machine 1: locks, each with its owners and a queue of waiters.
+"""State machine 1: locks, each with its owners and a FIFO queue of waiters.
 
-                 Acquire                       Release, Cancel, end of session
+                 acquire                       release, cancel, end of session
     (no record) ─────────▶ owned by X, token ──────────────────────────────▶ first waiter owns it,
                                                                              or no record
 
-Each owner has a limit: the most owners that the lock may have while this owner holds it. So one
-rule covers three kinds of locks:
+Each owner specifies a limit, which is the maximum number of owners that the lock may have while
+that owner holds it. This single rule covers three kinds of lock:
 
 | lock | limit |
 |---|---|
@@ -13,20 +13,19 @@ rule covers three kinds of locks:
 | semaphore | its size |
 | shared, for readers | `limits.LOCK_OWNERS_MAX` |
 
-Waiters get the lock in order of arrival. No request overtakes the first waiter, so readers cannot
-keep a writer waiting forever.
+No request ever overtakes the first waiter, so readers can't starve a writer.
 
-Fencing tokens increase strictly over all grants of all locks. A token is the log index of its
-grant, or the last token plus one if that is greater: one entry can grant many locks. The last token
-is part of the state, so it survives snapshots and restarts.
+Fencing tokens increase strictly across all grants of all locks. A token is the log index of its
+grant or, because one entry can grant many locks, the previous token plus one if that is greater.
+The latest token is part of the state, so it survives snapshots and restarts.
 
-When a session ends, its waiters leave the queues first and its locks are granted afterwards. So
-no lock is granted to an ended session.
+When a session ends, its waiters are dequeued before its locks are passed on, so that a lock is
+never granted to an ended session.
 
-Releasing a lock and granting it to the next waiter is one step. Waiters need no polling.
+Releasing a lock and granting it to the next waiter is one atomic step, so waiters never poll.
 
-Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers); a queue in
-the state machine instead of watched keys as in etcd.
+Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers). Unlike etcd, which
+builds locks on watched keys, we keep the queue in the state machine.
 """
 
 from collections import OrderedDict
@@ -58,33 +57,33 @@ from microos.sync._messages import (
 NUMBER = 1
 
 _Key = tuple[str, str]
-"""(namespace, name)."""
+"""A lock's namespace and name."""
 
 _Owner = tuple[SessionId, int]
-"""(session, owner number)."""
+"""A session and an owner number within it."""
 
 
 class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
-    """An owner of a lock, or a waiter."""
+    """An owner of a lock, or a waiter in its queue."""
 
     session: SessionId
     owner: int
     number: int
-    """The fencing token of an owner, or the index of the entry that queued a waiter."""
+    """An owner's fencing token, or the index of the log entry that queued a waiter."""
     limit: int
-    """Most owners of the lock, this one included, while this one holds it."""
+    """The maximum number of owners, including this one, while this one holds the lock."""
     node: str
     """The name of its node."""
     clock: int
-    """The wall clock of its node at log time 0 [µs since 1970]."""
+    """The offset that converts log time to Unix time on its node's clock, in microseconds."""
     granted: int = 0
-    """Log time of the grant [µs]."""
+    """The log time of the grant, in microseconds."""
 
 
 class _LockState(msgspec.Struct):
     owners: dict[_Owner, _LockClaim] = msgspec.field(default_factory=dict)
     waiters: OrderedDict[_Owner, _LockClaim] = msgspec.field(default_factory=OrderedDict)
-    """In order of arrival."""
+    """The waiters in order of arrival."""
 
 
 class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -95,14 +94,12 @@ class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _LockTableSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The state of the machine in a snapshot."""
-
     last_token: FencingToken = FencingToken(0)
     locks: tuple[_LockSnapshot, ...] = ()
 
 
 class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
-    """All locks of the cluster."""
+    """The state machine that holds all of the cluster's locks."""
 
     number = NUMBER
     name = "locks"
@@ -111,17 +108,17 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         self._locks: dict[_Key, _LockState] = {}
         self._of_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
         self._last_token = FencingToken(0)
-        """Token of the latest grant of any lock."""
+        """The token of the most recent grant of any lock."""
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        """Apply one command. Cost: O(owners of the lock), or O(waiters) to repeat `AcquireLock`."""
+        """Apply one command. Cost: O(owners), or O(waiters) for a repeated `AcquireLock`."""
         for text in (command.namespace, command.name):
             if len(text) > limits.LOCK_NAME_LENGTH:
                 raise LimitError(
-                    f"a lock name and its namespace have at most {limits.LOCK_NAME_LENGTH} "
-                    f"characters each, found {len(text)}"
+                    f"a lock name and its namespace may have at most {limits.LOCK_NAME_LENGTH} "
+                    f"characters each, got {len(text)}"
                 )
         if not command.name:
             raise RejectedError("a lock name must not be empty")
@@ -144,7 +141,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             return LockQueued(1 + list(lock.waiters).index(me))
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
             raise LimitError(
-                f"lock {body.name!r} cannot be acquired: {limits.LOCKS_MAX} locks are in use; "
+                f"cannot acquire lock {body.name!r}: the limit is {limits.LOCKS_MAX} locks; "
                 "release some first",
                 reason="count",
             )
@@ -188,13 +185,13 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         if me in lock.waiters:
             del lock.waiters[me]
             self._forget(key, me)
-            self._grant(key, stamp, events)  # The next waiters may share the lock.
+            self._grant(key, stamp, events)  # The next waiters may be able to share the lock.
         return AcquireCancelled(False)
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
-        """Remove these sessions from all locks, then grant the locks to the next waiters.
+        """Remove ended sessions from all locks, and then grant those locks to the next waiters.
 
-        Cost: O(locks and queue places of these sessions).
+        Cost: O(locks that these sessions hold or wait for).
         """
         events: list[object] = []
         changed: dict[_Key, None] = {}
@@ -213,7 +210,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             self._grant(key, stamp, events)
         return tuple(events)
 
-    # Changes of the owners.
+    # Ownership changes.
 
     def _free(self, key: _Key, me: _Owner, stamp: CommandStamp, events: list[object]) -> None:
         owner = self._locks[key].owners.pop(me)
@@ -222,7 +219,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         self._grant(key, stamp, events)
 
     def _grant(self, key: _Key, stamp: CommandStamp, events: list[object]) -> None:
-        """Grant a lock to its next waiters while there is room. Delete its record if it is free.
+        """Grant a lock to as many waiters as the limits allow, or delete it if it is unused.
 
         Cost: O(owners).
         """
@@ -241,8 +238,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             del self._locks[key]
 
     def _next_token(self, stamp: CommandStamp) -> FencingToken:
-        # The token exceeds the index by at most the number of waiters. Each waiter had a separate
-        # entry, so the tokens cannot outrun the log.
+        # The token exceeds the index by at most the number of waiters. Each waiter took a log entry
+        # of its own, so tokens can't outrun the log.
         token = max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)
         self._last_token = FencingToken(token)
         return self._last_token
@@ -256,20 +253,20 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         if not mine:
             del self._of_session[me[0]]
 
-    # Local reads of the state that this member has applied.
+    # Local reads of the state that this node has applied.
 
     def owner(self, namespace: str, name: str) -> LockOwner | None:
-        """Return the owner of a lock, the first one if it has several, or None if it is free."""
+        """Return a lock's earliest owner, or None if it is free."""
         lock = self._locks.get((namespace, name))
         if lock is None:
             return None
-        owners = tuple(lock.owners.values())  # A copy, because other threads read it, too.
+        owners = tuple(lock.owners.values())  # Copy, since this may run in another thread.
         return _owner_info((namespace, name), lock, owners[0]) if owners else None
 
     def token_of(
         self, namespace: str, name: str, session: SessionId, owner: int
     ) -> FencingToken | None:
-        """Return the fencing token of this owner, or None if it does not hold the lock."""
+        """Return an owner's fencing token, or None if it doesn't hold the lock."""
         lock = self._locks.get((namespace, name))
         found = None if lock is None else lock.owners.get((session, owner))
         return None if found is None else FencingToken(found.number)
@@ -305,7 +302,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                 self._remember(key, me)
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(owners and waiters)."""
+        """Assert all invariants. Cost: O(owners + waiters)."""
         places = 0
         tokens = []
         assert len(self._locks) <= limits.LOCKS_MAX
@@ -315,7 +312,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
             indexes = [waiter.number for waiter in lock.waiters.values()]
             assert indexes == sorted(set(indexes))
-            if lock.waiters:  # The first one does not wait without a reason.
+            if lock.waiters:  # The first waiter is only waiting because of a limit.
                 first = next(iter(lock.waiters.values()))
                 assert len(lock.owners) >= min(first.limit, _limit(lock))
             for me in (*lock.owners, *lock.waiters):
@@ -329,7 +326,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
 
 
 def _limit(lock: _LockState) -> int:
-    """Return the most owners that a lock may have now. Cost: O(owners)."""
+    """Return the lowest limit among a lock's current owners. Cost: O(owners)."""
     return min((owner.limit for owner in lock.owners.values()), default=limits.LOCK_OWNERS_MAX)
 
 

@@ -1,8 +1,8 @@
-"""Commands, results and events of the lock state machine.
+"""The commands, results and events of the lock state machine.
 
-Commands and results are MessagePack arrays that begin with their tag. A tag is never reused for
-another message. An owner is (session, owner number): the session is that of the command, and the
-client chooses a new number for each block that acquires a lock.
+Commands and results are encoded as MessagePack arrays that start with their tag, and a tag is never
+reused. An owner is identified by the session of the command and an owner number, which the client
+allocates afresh for each block that acquires a lock.
 """
 
 from typing import Annotated
@@ -17,23 +17,23 @@ from microos._base.types import FencingToken, SessionId
 
 
 class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Acquire a lock or join its queue. Repeating it with the same owner changes nothing."""
+    """Acquire a lock or join its queue. This is idempotent for a given owner."""
 
     namespace: str
     name: str
     owner: int
     wait: bool
-    """False: do not join the queue if the lock is taken."""
+    """Whether to join the queue if the lock is held."""
     limit: Annotated[int, Meta(ge=1)] = 1
-    """Most owners of the lock, this one included, while this one holds it."""
+    """The maximum number of owners, including this one, while this one holds the lock."""
     node: Annotated[str, Meta(max_length=limits.LABEL_LENGTH)] = ""
     """The name of the owner's node."""
     time: Annotated[int, Meta(ge=0)] = 0
-    """The wall clock of that node [µs since 1970]."""
+    """That node's wall clock, in microseconds of Unix time."""
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Release a lock. It has no effect if the owner no longer holds the lock with this token."""
+    """Release a lock. This is a no-op unless the owner still holds it with this token."""
 
     namespace: str
     name: str
@@ -59,14 +59,14 @@ class LockAcquired(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class LockQueued(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The owner is in the queue. A `LockGranted` event follows."""
+    """The owner was queued, and a `LockGranted` event will follow."""
 
     position: int
-    """1 for the next owner."""
+    """The place in the queue, starting at 1."""
 
 
 class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Another owner holds the lock, and the command did not ask to wait."""
+    """The lock is held by another owner, and the command didn't ask to wait."""
 
     session: SessionId
     owner: int
@@ -74,12 +74,12 @@ class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 class LockReleased(msgspec.Struct, frozen=True, array_like=True, tag=4):
     freed: bool
-    """False: the caller did not hold the lock with this token."""
+    """Whether the caller held the lock with this token."""
 
 
 class AcquireCancelled(msgspec.Struct, frozen=True, array_like=True, tag=5):
     freed: bool
-    """True: the lock had been granted already and was released."""
+    """Whether the lock had already been granted, and so was released."""
 
 
 Result = LockAcquired | LockQueued | LockBusy | LockReleased | AcquireCancelled
@@ -99,7 +99,7 @@ class LockGranted(_LockEvent, frozen=True):
     """The lock was granted to an owner."""
 
     limit: int = 1
-    """That of its `AcquireLock`."""
+    """The `limit` that the owner passed in `AcquireLock`."""
 
 
 class LockFreed(_LockEvent, frozen=True):
@@ -107,7 +107,7 @@ class LockFreed(_LockEvent, frozen=True):
 
 
 class LockLost(_LockEvent, frozen=True):
-    """The session ended. Its owner lost the lock, or with token 0 its place in the queue."""
+    """An owner's session ended, so it lost the lock or, if the token is 0, its place in line."""
 
     node: str = ""
     """The name of the owner's node."""
@@ -117,16 +117,28 @@ class LockLost(_LockEvent, frozen=True):
 
 
 class LockOwner(msgspec.Struct, frozen=True):
-    """An owner of a lock, or the leader of an election."""
+    """The holder of a lock or the leader of an election.
+
+    Example:
+        >>> async with node.sync.lock("ledger"):
+        ...     owner = node.sync.owner("ledger")
+        >>> owner.name, owner.node == node.name, owner.waiters
+        ('ledger', True, 0)
+    """
 
     namespace: str
+    """The namespace of the lock. Elections use `microos.leader`."""
     name: str
+    """The name of the lock or election."""
     node: str
-    """The name of its node."""
+    """The name of the owner's node."""
     token: FencingToken
+    """The fencing token of the owner's lease."""
     since: float
-    """When it acquired the lock, by the clock of its node [s since 1970]."""
+    """When the lock was acquired, in Unix time according to the owner's clock."""
     waiters: int
-    """How many others wait for the lock."""
+    """The number of waiters that are queued for the lock."""
     session: SessionId
+    """The id of the session that keeps the lease alive."""
     owner: int
+    """A number that distinguishes the owners within that session."""
