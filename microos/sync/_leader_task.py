@@ -48,7 +48,7 @@ class LeaderTask(msgspec.Struct, frozen=True):
     """Unlike an endpoint, a leader task has no time limit."""
 
     @property
-    def title(self) -> str:
+    def election(self) -> str:
         """The name of the task's election."""
         return f"{self.service}.{self.name}"
 
@@ -76,8 +76,8 @@ class LeaderTaskEnded(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "leader_task_ended")
 
     task: str
-    why: str
-    pause: float
+    reason: str
+    delay: float
     """Seconds until this node campaigns again."""
     traceback: str
 
@@ -93,23 +93,23 @@ class LeaderTasks:
         self._leases: dict[Lease, None] = {}
         self._stopping.callbacks.append(self._stop)
         for task, run in tasks:
-            repeat = partial(self._repeat, task, run)
-            (kernel.tasks.spawn if kernel.tasks.has_started else kernel.tasks.on_start)(repeat)
+            campaign = partial(self._campaign, task, run)
+            (kernel.tasks.spawn if kernel.tasks.has_started else kernel.tasks.on_start)(campaign)
 
     def _stop(self) -> None:
         """Make `lease.check()` raise, which is the only way to stop a thread."""
         for lease in self._leases:
             lease._must_stop = True
 
-    async def _repeat(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
+    async def _campaign(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
         restarts = 0
         while True:
-            began, why, trace = self._clock.now(), "the function returned", ""
+            began, reason, trace = self._clock.now(), "the function returned", ""
             activity = Activity()
             try:
-                async with self._sync.leader(task.title) as lease:
+                async with self._sync.leader(task.election) as lease:
                     began = self._clock.now()
-                    self._observe("sync", LeaderTaskStarted(task.title, lease.token))
+                    self._observe("sync", LeaderTaskStarted(task.election, lease.token))
                     self._leases[lease] = None
                     try:
                         with activity, self._stopping.cancels():
@@ -119,16 +119,16 @@ class LeaderTasks:
                         del self._leases[lease]
             except Exception as error:
                 cause = unwrap_group(error)
-                why = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
+                reason = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
                 if not isinstance(cause, MicroosError):
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:
                 return
             if self._clock.now() - began >= RESTART_BACKOFF.maximum:
                 restarts = 0
-            pause = RESTART_BACKOFF.delay(restarts)
-            self._observe("sync", LeaderTaskEnded(task.title, why, pause, trace))
-            await self._clock.sleep_until(self._clock.now() + pause)
+            delay = RESTART_BACKOFF.delay(restarts)
+            self._observe("sync", LeaderTaskEnded(task.election, reason, delay, trace))
+            await self._clock.sleep_until(self._clock.now() + delay)
             # After a lost lease, the previous run may still be executing in its thread.
             await activity.wait_ended()
             restarts += 1

@@ -94,9 +94,9 @@ class Lease(Handle):
     token: FencingToken
     """The fencing token, which is greater than that of every earlier grant in the cluster."""
 
-    def __init__(self, name: str, title: str, token: FencingToken, session: NodeSession) -> None:
+    def __init__(self, name: str, label: str, token: FencingToken, session: NodeSession) -> None:
         self.name = name
-        self._title = title
+        self._label = label
         self.token = token
         self._session = session
         self._revoked = False
@@ -114,9 +114,9 @@ class Lease(Handle):
         """
         if self._released:
             return "released"
-        return self._why_lost() or ("stopping" if self._must_stop else "")
+        return self._loss_reason() or ("stopping" if self._must_stop else "")
 
-    def _why_lost(self) -> str:
+    def _loss_reason(self) -> str:
         return "revoked" if self._revoked else self._session.why_lost()
 
     @any_thread
@@ -132,13 +132,13 @@ class Lease(Handle):
         """
         if self.lost == "stopping":
             raise LeaseLostError(
-                f"{self._title} is being handed over because this node is stopping; return from "
+                f"{self._label} is being handed over because this node is stopping; return from "
                 "the leader task to release it",
                 reason="stopping",
             )
         if self.lost:
             raise LeaseLostError(
-                f"{self._title} was lost ({self.lost}), and may have a new owner; reacquire it, "
+                f"{self._label} was lost ({self.lost}), and may have a new owner; reacquire it, "
                 "and check which of your writes took effect",
                 reason=self.lost,
             )
@@ -369,7 +369,7 @@ class Lock(Handle):
         self._kernel = sync._kernel
         self._clock = sync._kernel.runtime.clock
         self._name = name
-        self._title = f"{'leadership' if namespace == LEADERS else 'lock'} {name!r}"
+        self._label = f"{'leadership' if namespace == LEADERS else 'lock'} {name!r}"
         """How error messages refer to this lock."""
         self._namespace = namespace
         self._ttl = ttl
@@ -380,7 +380,7 @@ class Lock(Handle):
         self._stop_watching: Callable[[], None] = do_nothing
         self._session: NodeSession | None = None
         self._token: FencingToken | None = None
-        self._asked = False
+        self._is_submitted = False
         """Whether the Raft log may contain this owner, either as a holder or as a waiter."""
         self._changed = trio.Event()
         self._lease: Lease | None = None
@@ -399,7 +399,7 @@ class Lock(Handle):
         self._lease = lease
         self._scope.__enter__()
         self._stop_watching = lease._session.on_lost(self._scope.cancel)
-        self._kernel.shutdown.leases.hold(self, self._title, lease._session)
+        self._kernel.shutdown.leases.hold(self, self._label, lease._session)
         return lease
 
     async def __aexit__(
@@ -412,11 +412,11 @@ class Lock(Handle):
         if self._process != forks.process:  # A forked child must not release its parent's lock.
             self._scope.__exit__(kind, error, traceback)
             return
-        lost = self._lease._why_lost()
+        lost = self._lease._loss_reason()
         self._stop_watching()
         self._kernel.shutdown.leases.drop(self)
         if lost:
-            self._forget(self._lease._session)
+            self._unregister(self._lease._session)
         else:
             released = self._release(self._lease)  # Do this first, as leaving the scope may raise.
         swallowed = bool(self._scope.__exit__(kind, error, traceback))
@@ -474,7 +474,7 @@ class Lock(Handle):
 
     def _stopped(self) -> NoQuorumError:
         return NoQuorumError(
-            f"{self._title} was not acquired because the node is stopping or has stopped; acquire "
+            f"{self._label} was not acquired because the node is stopping or has stopped; acquire "
             "it while the node is open",
             reason="stopped",
         )
@@ -482,20 +482,22 @@ class Lock(Handle):
     async def _queue_up(self, phase: ShutdownPhase) -> Lease:
         started = self._clock.now()
         # Even with wait=0, the request needs time for a round trip to the leader.
-        latest_answer = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
+        request_deadline = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
         while True:
             session = self._session = await self._kernel.log.session(
-                self._ttl, timeout=latest_answer - self._clock.now()
+                self._ttl, timeout=request_deadline - self._clock.now()
             )
             try:
-                return await self._acquire_in(session, phase, latest_answer, started + self._wait)
+                return await self._acquire_in(
+                    session, phase, request_deadline, started + self._wait
+                )
             except MicroosError:
                 if not session.lost or self._clock.now() >= started + self._wait:
                     raise
                 # This node was partitioned for longer than the TTL, so queue up again.
 
     async def _acquire_in(
-        self, session: NodeSession, phase: ShutdownPhase, latest_answer: float, deadline: float
+        self, session: NodeSession, phase: ShutdownPhase, request_deadline: float, deadline: float
     ) -> Lease:
         """Acquire the lock within one session.
 
@@ -509,15 +511,15 @@ class Lock(Handle):
         self._sync._locks[session.id, self._owner] = self
         stop_watching = session.on_lost(lambda: self._changed.set())
         try:
-            await self._ask(session, latest_answer)
+            await self._submit_acquire(session, request_deadline)
             await self._wait_for_turn(session, deadline)
             if phase.is_reached:
                 raise self._stopped()
             if self._token is None or session.lost:
                 raise self._not_granted(session)
         except BaseException:
-            self._forget(session)
-            if self._asked:
+            self._unregister(session)
+            if self._is_submitted:
                 # Leave the queue, or release the lock if it was granted in the meantime.
                 self._start_release(
                     session, CancelAcquire(self._namespace, self._name, self._owner)
@@ -525,32 +527,32 @@ class Lock(Handle):
             raise
         finally:
             stop_watching()
-        return Lease(self._name, self._title, self._token, session)
+        return Lease(self._name, self._label, self._token, session)
 
-    async def _ask(self, session: NodeSession, deadline: float) -> None:
+    async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:
         """Request the lock, and return once it is granted or this owner is queued."""
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
         command = AcquireLock(
             self._namespace, self._name, self._owner, waits, self._limit, node, time
         )
-        self._asked = True
+        self._is_submitted = True
         try:
-            answer = await self._kernel.log.execute(
+            result = await self._kernel.log.execute(
                 LockMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
             # The caller's outcome is definite, because `CancelAcquire` undoes a committed request.
-            raise NoQuorumError(f"{self._title} was not acquired: {error}") from error
+            raise NoQuorumError(f"{self._label} was not acquired: {error}") from error
         except Exception:  # It was rejected or never sent, so there is nothing to cancel.
-            self._asked = False
+            self._is_submitted = False
             raise
-        if isinstance(answer, LockAcquired):
-            self._token = answer.token
-        elif isinstance(answer, LockBusy):
-            self._asked = False
+        if isinstance(result, LockAcquired):
+            self._token = result.token
+        elif isinstance(result, LockBusy):
+            self._is_submitted = False
             raise UnavailableError(
-                f"{self._title} is taken; pass wait=SECONDS to wait for it", reason="taken"
+                f"{self._label} is taken; pass wait=SECONDS to wait for it", reason="taken"
             )
 
     async def _wait_for_turn(self, session: NodeSession, deadline: float) -> None:
@@ -574,22 +576,22 @@ class Lock(Handle):
     def _not_granted(self, session: NodeSession) -> MicroosError:
         if session.lost:
             return UnavailableError(
-                f"{self._title} was not acquired: this node's session ended while waiting; "
+                f"{self._label} was not acquired: this node's session ended while waiting; "
                 "try again",
                 reason="deadline",
             )
-        is_here = any(
-            each is not self and each._title == self._title and each._token is not None
+        is_held_locally = any(
+            each is not self and each._label == self._label and each._token is not None
             for each in self._sync._locks.values()
         )
-        owner = "this node already holds it" if is_here else "its owner still holds it"
+        owner = "this node already holds it" if is_held_locally else "its owner still holds it"
         return UnavailableError(
-            f"{self._title} was not acquired within {self._wait:g} s because {owner}; try again, "
+            f"{self._label} was not acquired within {self._wait:g} s because {owner}; try again, "
             "or pass a longer `wait`",
             reason="deadline",
         )
 
-    def _forget(self, session: NodeSession) -> None:
+    def _unregister(self, session: NodeSession) -> None:
         self._sync._locks.pop((session.id, self._owner), None)
 
     # Releasing.
@@ -626,7 +628,7 @@ class Lock(Handle):
         leader for the result. A member that is partitioned from the leader goes through another
         member.
         """
-        self._forget(session)
+        self._unregister(session)
         retries = 0
         while not session.lost:
             with suppress(MicroosError):

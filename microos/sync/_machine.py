@@ -106,7 +106,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
 
     def __init__(self) -> None:
         self._locks: dict[_Key, _LockState] = {}
-        self._of_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
+        self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
         self._last_token = FencingToken(0)
         """The token of the most recent grant of any lock."""
 
@@ -133,12 +133,12 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     def _acquire(
         self, session: SessionId, body: AcquireLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        key, me = (body.namespace, body.name), (session, body.owner)
+        key, claimant = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key) or _LockState()
-        if me in lock.owners:
-            return LockAcquired(FencingToken(lock.owners[me].number))
-        if me in lock.waiters:
-            return LockQueued(1 + list(lock.waiters).index(me))
+        if claimant in lock.owners:
+            return LockAcquired(FencingToken(lock.owners[claimant].number))
+        if claimant in lock.waiters:
+            return LockQueued(1 + list(lock.waiters).index(claimant))
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
             raise LimitError(
                 f"cannot acquire lock {body.name!r}: the limit is {limits.LOCKS_MAX} locks; "
@@ -154,9 +154,9 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                 f"lock {body.name!r} already has {limits.LOCK_WAITERS_MAX} waiters; try again later"
             )
         clock = body.time - stamp.time
-        lock.waiters[me] = _LockClaim(*me, stamp.index, limit, body.node, clock)
+        lock.waiters[claimant] = _LockClaim(*claimant, stamp.index, limit, body.node, clock)
         self._locks[key] = lock
-        self._remember(key, me)
+        self._index_claim(key, claimant)
         if not has_room:
             return LockQueued(len(lock.waiters))
         self._grant(key, stamp, events)
@@ -165,26 +165,30 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     def _release(
         self, session: SessionId, body: ReleaseLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        key, me = (body.namespace, body.name), (session, body.owner)
+        key, claimant = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key)
-        if lock is None or me not in lock.owners or lock.owners[me].number != body.token:
+        if (
+            lock is None
+            or claimant not in lock.owners
+            or lock.owners[claimant].number != body.token
+        ):
             return LockReleased(False)
-        self._free(key, me, stamp, events)
+        self._free(key, claimant, stamp, events)
         return LockReleased(True)
 
     def _cancel(
         self, session: SessionId, body: CancelAcquire, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        key, me = (body.namespace, body.name), (session, body.owner)
+        key, claimant = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key)
         if lock is None:
             return AcquireCancelled(False)
-        if me in lock.owners:
-            self._free(key, me, stamp, events)
+        if claimant in lock.owners:
+            self._free(key, claimant, stamp, events)
             return AcquireCancelled(True)
-        if me in lock.waiters:
-            del lock.waiters[me]
-            self._forget(key, me)
+        if claimant in lock.waiters:
+            del lock.waiters[claimant]
+            self._unindex_claim(key, claimant)
             self._grant(key, stamp, events)  # The next waiters may be able to share the lock.
         return AcquireCancelled(False)
 
@@ -196,11 +200,11 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         events: list[object] = []
         changed: dict[_Key, None] = {}
         for session in sessions:
-            for key, number in sorted(self._of_session.pop(session, {})):
-                lock, me = self._locks[key], (session, number)
-                owner = lock.owners.pop(me, None)
+            for key, number in sorted(self._claims_by_session.pop(session, {})):
+                lock, claimant = self._locks[key], (session, number)
+                owner = lock.owners.pop(claimant, None)
                 if owner is None:
-                    del lock.waiters[me]
+                    del lock.waiters[claimant]
                     lost = LockLost(*key, session, number, FencingToken(0))
                 else:
                     lost = LockLost(*key, session, number, FencingToken(owner.number), owner.node)
@@ -212,10 +216,10 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
 
     # Ownership changes.
 
-    def _free(self, key: _Key, me: _Owner, stamp: CommandStamp, events: list[object]) -> None:
-        owner = self._locks[key].owners.pop(me)
-        events.append(LockFreed(*key, *me, FencingToken(owner.number)))
-        self._forget(key, me)
+    def _free(self, key: _Key, claimant: _Owner, stamp: CommandStamp, events: list[object]) -> None:
+        owner = self._locks[key].owners.pop(claimant)
+        events.append(LockFreed(*key, *claimant, FencingToken(owner.number)))
+        self._unindex_claim(key, claimant)
         self._grant(key, stamp, events)
 
     def _grant(self, key: _Key, stamp: CommandStamp, events: list[object]) -> None:
@@ -226,14 +230,16 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         lock = self._locks[key]
         limit = _limit(lock)
         while lock.waiters:
-            me, waiter = next(iter(lock.waiters.items()))
+            claimant, waiter = next(iter(lock.waiters.items()))
             limit = min(limit, waiter.limit)
             if len(lock.owners) >= limit:
                 return
-            del lock.waiters[me]
+            del lock.waiters[claimant]
             token = self._next_token(stamp)
-            lock.owners[me] = msgspec.structs.replace(waiter, number=token, granted=stamp.time)
-            events.append(LockGranted(*key, *me, token, waiter.limit))
+            lock.owners[claimant] = msgspec.structs.replace(
+                waiter, number=token, granted=stamp.time
+            )
+            events.append(LockGranted(*key, *claimant, token, waiter.limit))
         if not lock.owners:
             del self._locks[key]
 
@@ -244,14 +250,14 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         self._last_token = FencingToken(token)
         return self._last_token
 
-    def _remember(self, key: _Key, me: _Owner) -> None:
-        self._of_session.setdefault(me[0], {})[key, me[1]] = None
+    def _index_claim(self, key: _Key, claimant: _Owner) -> None:
+        self._claims_by_session.setdefault(claimant[0], {})[key, claimant[1]] = None
 
-    def _forget(self, key: _Key, me: _Owner) -> None:
-        mine = self._of_session[me[0]]
-        del mine[key, me[1]]
-        if not mine:
-            del self._of_session[me[0]]
+    def _unindex_claim(self, key: _Key, claimant: _Owner) -> None:
+        claims = self._claims_by_session[claimant[0]]
+        del claims[key, claimant[1]]
+        if not claims:
+            del self._claims_by_session[claimant[0]]
 
     # Local reads of the state that this node has applied.
 
@@ -289,7 +295,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         return _LockTableSnapshot(self._last_token, tuple(locks))
 
     def load(self, state: _LockTableSnapshot) -> None:
-        self._locks, self._of_session = {}, {}
+        self._locks, self._claims_by_session = {}, {}
         self._last_token = state.last_token
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
@@ -298,12 +304,12 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                 lock.owners[owner.session, owner.owner] = owner
             for waiter in frozen.waiters:
                 lock.waiters[waiter.session, waiter.owner] = waiter
-            for me in (*lock.owners, *lock.waiters):
-                self._remember(key, me)
+            for claimant in (*lock.owners, *lock.waiters):
+                self._index_claim(key, claimant)
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(owners + waiters)."""
-        places = 0
+        claim_count = 0
         tokens = []
         assert len(self._locks) <= limits.LOCKS_MAX
         for key, lock in self._locks.items():
@@ -315,14 +321,14 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             if lock.waiters:  # The first waiter is only waiting because of a limit.
                 first = next(iter(lock.waiters.values()))
                 assert len(lock.owners) >= min(first.limit, _limit(lock))
-            for me in (*lock.owners, *lock.waiters):
-                assert (key, me[1]) in self._of_session[me[0]]
-                places += 1
+            for claimant in (*lock.owners, *lock.waiters):
+                assert (key, claimant[1]) in self._claims_by_session[claimant[0]]
+                claim_count += 1
             tokens += [owner.number for owner in lock.owners.values()]
         assert len(set(tokens)) == len(tokens)
         assert max(tokens, default=0) <= self._last_token
-        assert places == sum(len(mine) for mine in self._of_session.values())
-        assert all(self._of_session.values())
+        assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
+        assert all(self._claims_by_session.values())
 
 
 def _limit(lock: _LockState) -> int:

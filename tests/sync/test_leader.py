@@ -130,7 +130,7 @@ def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> N
                 case "crash" | "silent crash":
                     cluster.crash(leader, silent=fault != "crash")
                 case "pause":
-                    cluster.pause(leader, 3 * TTL)
+                    cluster.delay(leader, 3 * TTL)
                     paused.add(ledger.writes[-1].token)
                 case "partition":
                     cluster.partition([leader], [n for n in range(3) if n != leader])
@@ -165,10 +165,10 @@ def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> N
     started = [n for n in cluster.notes if isinstance(n.what, LeaderTaskStarted)]
     ended = [n.what for n in cluster.notes if isinstance(n.what, LeaderTaskEnded)]
     assert len(started) == len(ledger.runs)
-    (failed,) = [each for each in ended if "no connection" in each.why]
+    (failed,) = [each for each in ended if "no connection" in each.reason]
     assert "in audit" in failed.traceback
     # Of the other terms, one is still running, and two ended with a crash.
-    assert sum("LeaseLostError" in each.why for each in ended) == len(ledger.runs) - 4
+    assert sum("LeaseLostError" in each.reason for each in ended) == len(ledger.runs) - 4
 
 
 def test_a_node_that_stops_resigns_first() -> None:
@@ -198,7 +198,7 @@ def test_a_client_that_stops_waits_until_its_resignation_is_committed(seed: int)
         await cluster.wait_until(lambda: bool(ledger.writes), 5.0, "the task runs")
         await start_client(cluster, 2)
         await cluster.sleep(1.0)
-        cluster.pause(0, 0.7)
+        cluster.delay(0, 0.7)
         await cluster.stop(1)
         await cluster.wait_until(partial(ledger.has_left, 1), 1.0, "the task moves")
 
