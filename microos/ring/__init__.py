@@ -1,1 +1,1 @@
-"""The ring and the replicated store, as pure state machines."""
+"""Sans-I/O state machines for the hash ring and the replicated key-value store."""

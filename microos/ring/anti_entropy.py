@@ -1,27 +1,27 @@
-"""Anti-entropy: fill new copies, compare copies, hand over unowned slots, purge tombstones.
+"""Anti-entropy: filling and comparing replicas, handing over slots, and purging tombstones.
 
-    fill       a copy of an owned slot is not whole: compare it with the sources, and pull the
-               differences; it is whole once enough sources are counted
-    compare    at intervals, compare all slots shared with one other owner; pull differences
-    hand over  this node no longer owns a slot: write to the owners what they lack, then drop it
-    purge      remove tombstones that are old enough, once *every* owner has them
+    fill       an owned replica is not in sync: compare it with its sources and pull the
+               differences, until enough sources have been counted
+    compare    periodically compare all slots shared with one other owner; pull the differences
+    hand over  this node no longer owns a slot: write what the owners lack to them, then drop it
+    purge      remove old tombstones, once *every* owner has them
 
-A source counts if its copy is synced and it knows this position of the slot. Any M sources have all
-writes that were acknowledged before (M + W > N). A later write is answered that the slot has
-changed, and is repeated at the new owners.
+A source counts if its replica is in sync and it has seen the slot's current position. Any M sources
+together hold every previously acknowledged write, because M + W > N. A later write is told that the
+slot has changed, and is retried on the new owners.
 
-A copy also takes over the floor of each source (`store.py`). An entry that is not above the floor,
-and that no whole source has, may be older than a purged tombstone. It is dropped when the copy
-becomes whole. If a later source has a higher floor, the fill begins again.
+A replica also adopts each source's GC watermark (`store.py`). An entry at or below the watermark
+that no in-sync source has may predate a purged tombstone, so it is dropped when the fill completes.
+If a later source has a higher watermark, the fill starts over.
 
-The age at which tombstones are purged depends on memory:
+The age at which tombstones are purged depends on memory pressure:
 
-- Normally it is `tombstone_window`. A purge raises the floor. Writes at level `one` below the floor
-  are then lost, if a partition has kept them from the other owners.
-- While tombstones exceed their share of the memory, it is `drop_grace`, in which writes in flight
-  end. The more memory they take, the shorter it is.
+- Normally it is `tombstone_window`. Purging raises the watermark, so older writes at consistency
+  level `one` are lost if a partition has kept them from the other owners until then.
+- While tombstones exceed their share of memory, it is `drop_grace`, which allows in-flight writes
+  to finish, and it shrinks further as the pressure grows.
 
-Correctness does not depend on these times.
+Correctness doesn't depend on either duration.
 """
 
 from __future__ import annotations
@@ -61,73 +61,74 @@ FULL_RETRY = 2.0
 """Seconds before a node that ran out of memory tries to fill its replicas again."""
 
 FILL_RETRY = 0.1
-"""Pause before sources that could not be counted are asked again [s]."""
+"""Seconds before retrying the sources that couldn't be counted."""
 
 EXTRA_SOURCES_WAIT = 2.0
-"""How long a fill waits for more sources than it needs [s]. A write that only one owner has
-acknowledged may be lost with that owner, but must not be lost because the slot moves."""
+"""Seconds that a fill waits for more sources than it strictly needs. A write acknowledged by a
+single owner may be lost with that owner, but shouldn't be lost merely because the slot moves.
+"""
 
 TRANSFER_BURST = 0.1
-"""How far fetches may run ahead of the transfer rate [s]."""
+"""The burst allowance of the transfer rate limit, in seconds."""
 
 PURGE_INTERVAL = 0.25
-"""Time between two searches for tombstones to purge [s]."""
+"""Seconds between scans for tombstones to purge."""
 
 PURGE_SLOTS, PURGE_SLOTS_MAX = 16, 64
-"""Slots in each search: normally, and while tombstones exceed their share; up to four times as many
-if they exceed it by far. A search takes 50 ns for each entry of a slot."""
+"""Slots per scan, normally and under memory pressure. Severe pressure raises the latter up to
+fourfold. Scanning takes about 50 ns per entry.
+"""
 
 LEAVING_GRACE = 0.2
-"""How long a leaving node keeps a slot that it no longer owns [s]."""
+"""Seconds for which a draining node keeps a slot that it no longer owns."""
 
 
 class ReplicaFill(msgspec.Struct):
-    """The progress of one copy that is not whole."""
+    """The progress of bringing one replica into sync."""
 
     position: int
     since: float
     unconfirmed: dict[bytes, None]
-    """Names of entries here that are not above the floor and that no whole source has listed
-    yet."""
+    """Local entries at or below the GC watermark that no in-sync source has listed yet."""
     counted: dict[ReplicaOwner, None] = {}
-    """Whole sources whose entries are all here."""
+    """The in-sync sources that have been fully merged into this replica."""
     merged: dict[ReplicaOwner, None] = {}
-    """Sources whose entries are all here, whether or not they are whole."""
+    """All sources that have been fully merged, whether or not they are in sync."""
 
 
 class AntiEntropy:
-    """Keeps the copies of one node whole and up to date."""
+    """Brings a node's replicas into sync and keeps them there."""
 
     def __init__(self, context: AntiEntropyContext, settings: KvSettings, now: float) -> None:
         self.context = context
         self.replica = context.replica
         self._settings = settings
         self._drop_grace = settings.drop_grace
-        """How long this node keeps a slot that it no longer owns [s]."""
+        """Seconds for which this node keeps a slot that it no longer owns."""
         self._fills: dict[int, ReplicaFill] = {}
         self._comparing: dict[ReplicaOwner, None] = {}
-        """Owners that have not answered a comparison yet."""
+        """Owners with a digest comparison in flight."""
         self._transfers: deque[SlotTransfer] = deque()
-        """Transfers that have not begun."""
+        """Transfers that are waiting to start."""
         self._busy_slots: dict[int, None] = {}
-        """Slots whose transfer is waiting or running."""
+        """Slots with a queued or running transfer."""
         self._running = 0
         self._foreign: dict[int, float] = {}
-        """Stored slots that this node does not own, and when they may be dropped [s]."""
+        """Slots that this node stores but doesn't own, and when each may be dropped."""
         self._drop_at = inf
         self._last_compared = context.replica.me
-        """The owner that this node has compared its copies with last."""
+        """The peer of the most recent periodic comparison."""
         self._purging: dict[int, None] = {}
-        """Slots whose owners are being asked to purge."""
+        """Slots with a purge in progress."""
         self._last_searched = -1
-        """The slot that was searched last for tombstones to purge."""
+        """The slot most recently scanned for purgeable tombstones."""
         self._fill_at = inf
         self._compare_at = now + self._compare_delay()
         self._purge_at = now + PURGE_INTERVAL
         self._rate_limit_until = now
-        """When everything fetched so far would have arrived at the transfer rate [s]."""
+        """When the data fetched so far would have finished arriving at the permitted rate."""
         self._throttled: deque[SlotPull] = deque()
-        """Transfers that wait until the transfer rate allows a fetch."""
+        """Transfers that the rate limit is holding back."""
         self._page_load = 1.0
         """The decaying peak of the work per request, in full pages."""
         self._full_at = -inf
@@ -136,7 +137,7 @@ class AntiEntropy:
         """Slots whose fill has run out of memory."""
         self.bytes_pulled = 0
         self.entries_filled = 0
-        """How many entries fills have stored, as a measure of progress."""
+        """The number of entries that fills have stored, as a measure of progress."""
 
     @property
     def deadline(self) -> float:
@@ -146,7 +147,7 @@ class AntiEntropy:
 
     @property
     def filling(self) -> int:
-        """How many copies are not whole."""
+        """The number of replicas that are not in sync."""
         return len(self._fills)
 
     @property
@@ -156,7 +157,7 @@ class AntiEntropy:
 
     @property
     def foreign(self) -> int:
-        """How many slots are stored that this node does not own."""
+        """The number of slots that this node stores but doesn't own."""
         return len(self._foreign)
 
     def has_live_source(self) -> bool:
@@ -168,9 +169,9 @@ class AntiEntropy:
         )
 
     def is_beyond_repair(self, slot: int) -> bool:
-        """Return whether a slot can't move until dead owners return or are declared gone.
+        """Return whether a slot is stuck until its dead owners return or are decommissioned.
 
-        If this node is filling the slot, it must also have the entries of all other sources.
+        If this node is filling the slot, it must also have merged all the reachable sources.
         """
         ring, fill = self.replica.ring, self._fills.get(slot)
         if len(ring.replica_sets[slot]) == 1:
@@ -184,7 +185,7 @@ class AntiEntropy:
         )
 
     def shorten_grace(self, now: float) -> None:
-        """Hand over unowned slots without the usual grace period, because this node is leaving."""
+        """Shorten the grace period for handing over unowned slots, because this node is leaving."""
         if self._drop_grace > LEAVING_GRACE:
             self._drop_grace = LEAVING_GRACE
             self._foreign.clear()
@@ -193,7 +194,7 @@ class AntiEntropy:
     # Events.
 
     def ring_changed(self, changed: Iterable[int], now: float) -> None:
-        """Process a change of the ring in these slots."""
+        """React to a ring change that affects the given slots."""
         replica = self.replica
         for slot in changed:
             self._fills.pop(slot, None)
@@ -209,12 +210,12 @@ class AntiEntropy:
             self._fill_at = min(self._fill_at, now)
 
     def _needs_fill(self, slot: int) -> bool:
-        """Return whether the copy is not whole and this node stays an owner."""
+        """Return whether the replica is out of sync and this node will remain an owner."""
         replica_sets = self.replica.ring.replica_sets[slot]
         return self.replica.me in replica_sets[-1] and not self.replica.is_in_sync(slot)
 
     def _unconfirmed_names(self, slot: int) -> dict[bytes, None]:
-        """Return the names of entries that may have been deleted while this node was no owner."""
+        """Return the keys that may have been deleted while this node wasn't an owner."""
         replica = self.replica
         if slot in replica.synced:
             return {}
@@ -222,17 +223,17 @@ class AntiEntropy:
         return dict.fromkeys(name for name, entry in entries if replica.is_too_old(slot, entry))
 
     def raise_gc_watermark(self, slot: int, gc_watermark: bytes) -> None:
-        """Take over the floor of another copy."""
+        """Adopt another replica's GC watermark if it is higher."""
         fill = self._fills.get(slot)
         if self.replica.store.raise_gc_watermark(slot, gc_watermark) and fill is not None:
-            # Entries between the old and the new floor are in doubt now. The sources counted so far
-            # have not confirmed them.
+            # Entries between the old and new watermarks are now in doubt, and the sources counted
+            # so far weren't checked for them.
             fill.counted.clear()
             fill.merged.clear()
             fill.unconfirmed = self._unconfirmed_names(slot)
 
     def require_confirmation(self, slot: int, name: bytes) -> bool:
-        """Keep an entry only if a source confirms it; return False if this copy votes already."""
+        """Keep an entry only if a source confirms it. Return False if the replica already votes."""
         fill = self._fills.get(slot)
         if fill is None or slot in self.replica.synced:
             return False
@@ -240,7 +241,7 @@ class AntiEntropy:
         return True
 
     def _update_foreign(self, now: float) -> None:
-        """Find the stored slots that this node does not own, and set when they may be dropped."""
+        """Find the stored slots that this node doesn't own, and schedule their handover."""
         all_owners, me = self.replica.ring.all_owners, self.replica.me
         grace = now + self._drop_grace
         stored_slots = self.replica.store.slots()
@@ -250,7 +251,7 @@ class AntiEntropy:
         self._drop_at = min(self._foreign.values(), default=inf)
 
     def wake(self, now: float) -> None:
-        """Do what is due."""
+        """Run the timers that are due."""
         while self._throttled and now >= self._rate_limit_until - TRANSFER_BURST:
             self._throttled.popleft().fetch(now)
         if now >= self._fill_at:
@@ -274,12 +275,12 @@ class AntiEntropy:
     # Filling.
 
     def _sources(self, slot: int) -> list[ReplicaOwner]:
-        """Return the other owners from which this copy is filled."""
+        """Return the owners that this replica can be filled from."""
         ring, me = self.replica.ring, self.replica.me
         return [o for o in ring.current(slot) if o != me and o not in ring.decommissioned]
 
     def _check_fill(self, slot: int, now: float) -> None:
-        """Mark the copy as whole if it has the entries of enough sources."""
+        """Mark the replica as in sync if enough sources have been merged into it."""
         fill = self._fills.get(slot)
         if fill is None:
             return
@@ -289,9 +290,9 @@ class AntiEntropy:
         missing = [o for o in live if o != me and o not in fill.counted]
         is_own_source = me in live and slot in self.replica.synced
         if not is_own_source and me in live and len(ring.replica_sets[slot]) == 1:
-            live.remove(me)  # This copy itself must be filled, so it is no source.
+            live.remove(me)  # The replica being filled can't be its own source.
         needed = min(sources_needed(len(current)), len(live))
-        # If all living sources are merged, there are no more entries, even if no source is whole.
+        # Once all live sources are merged there is nothing left to fetch, even if none is in sync.
         enough = len(fill.counted) + is_own_source >= needed
         if not enough and any(o not in fill.merged for o in missing):
             return
@@ -305,7 +306,7 @@ class AntiEntropy:
         self.replica.mark_in_sync(slot)
 
     def _drop_unconfirmed(self, slot: int, fill: ReplicaFill) -> None:
-        """Drop entries that no source has, unless they have been written again since."""
+        """Drop the entries that no source has, unless they have since been overwritten."""
         store = self.replica.store
         for name in fill.unconfirmed:
             entry = store.get(slot, name, 0)
@@ -313,7 +314,7 @@ class AntiEntropy:
                 store.forget(slot, name)
 
     def _compare_with_sources(self, now: float) -> None:
-        """Compare every copy that is not whole with the sources that it still lacks."""
+        """Compare each filling replica with the sources that it hasn't merged yet."""
         digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
         is_backing_off = now < self._full_at + FULL_RETRY
         for slot, fill in self._fills.items():
@@ -341,7 +342,7 @@ class AntiEntropy:
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
-        """Process the answer to a comparison."""
+        """Handle the response to a digest comparison."""
         self._comparing.pop(owner, None)
         if not isinstance(response, CompareDigestsResponse):
             return
@@ -359,10 +360,10 @@ class AntiEntropy:
     def count_source(
         self, slot: int, owner: ReplicaOwner, revision: int, synced: bool, now: float
     ) -> None:
-        """Count an owner whose entries are all here, as of a ring revision.
+        """Record that an owner's entries, as of a ring revision, have all been merged.
 
         Args:
-            synced: Whether its copy is whole, so that it counts as a source.
+            synced: Whether the owner's replica is in sync and therefore counts as a source.
         """
         fill = self._fills.get(slot)
         if fill is not None and revision >= fill.position and owner in self._sources(slot):
@@ -372,7 +373,7 @@ class AntiEntropy:
             self._check_fill(slot, now)
 
     def confirm(self, slot: int, names: Iterable[bytes] | None) -> None:
-        """Record that a whole source has entries with these names; None: with all names."""
+        """Record that an in-sync source has these keys, or all local keys if `names` is None."""
         fill = self._fills.get(slot)
         if fill is None:
             return
@@ -403,7 +404,7 @@ class AntiEntropy:
             self._transfers.popleft().list_names()
 
     def transfer_ended(self, transfer: SlotTransfer, now: float) -> None:
-        """Remove a finished transfer and begin the next."""
+        """Retire a finished transfer and start the next one."""
         self._running -= 1
         self._busy_slots.pop(transfer.slot, None)
         self._begin_transfers()
@@ -411,9 +412,9 @@ class AntiEntropy:
             self._fill_at = min(self._fill_at, now)
 
     def may_fetch(self, transfer: SlotPull, now: float) -> bool:
-        """Return whether a page may be fetched now. If not, `transfer.fetch` is called later.
+        """Return whether the rate limit allows a fetch. If not, call `transfer.fetch` later.
 
-        A full page is charged at the request; `fetched` corrects the charge.
+        Each request is charged for a full page up front, and `fetched` refunds the difference.
         """
         if now < self._rate_limit_until - TRANSFER_BURST:
             self._throttled.append(transfer)
@@ -423,7 +424,9 @@ class AntiEntropy:
         return True
 
     def fetched(self, entries: int, size: int) -> None:
-        """Record a page's number of entries and its size in bytes; both 0 if it didn't arrive."""
+        """Record a page's entry count and size in bytes, both of which are 0 if the fetch
+        failed.
+        """
         if entries:
             self._measure_page(entries, size)
         self._rate_limit_until += (size - limits.KV_PAGE_BYTES) / self._settings.transfer_rate
@@ -432,13 +435,14 @@ class AntiEntropy:
     # Comparing.
 
     def _compare_delay(self) -> float:
-        """Return the time until the next comparison [s], with a jitter of ± 25 %."""
+        """Return the seconds until the next comparison, with ±25% jitter."""
         return jittered(self._settings.compare_interval, (0.75, 1.25), self.context.random)
 
     def exchange_clocks(self) -> None:
         """Contact the other owners, so that `transit.py` can time their first writes.
 
-        Only the owners of the first ring need this. Later ones make contact to fill their replicas.
+        Only the first ring's owners need this, because later ones make contact to fill their
+        replicas.
         """
         ring, me = self.replica.ring, self.replica.me
         if ring.number == 1 and me in ring.holdings:
@@ -447,7 +451,7 @@ class AntiEntropy:
                     self._compare(owner, {})
 
     def _compare_with_next(self) -> None:
-        """Compare all settled slots shared with one other owner; each owner has its turn."""
+        """Compare all settled slots shared with the next owner in round-robin order."""
         ring, me, replica = self.replica.ring, self.replica.me, self.replica
         shared: dict[ReplicaOwner, list[int]] = {}
         for slot in ring.slots_of(me):
@@ -463,7 +467,7 @@ class AntiEntropy:
             self._compare(owner, {slot: replica.store.digest(slot) for slot in shared[owner]})
 
     def pull_different(self, owner: ReplicaOwner, slots: Iterable[int]) -> None:
-        """Pull slots that another owner has found to be different: its copy may be newer."""
+        """Pull the slots that a peer found to differ, because its replica may be the newer one."""
         ring = self.replica.ring
         for slot in slots:
             if (
@@ -482,7 +486,7 @@ class AntiEntropy:
     # Handing over.
 
     def _begin_handover(self, slot: int) -> None:
-        """Begin to hand over a slot that this node does not own."""
+        """Start handing over a slot that this node no longer owns."""
         if slot in self._busy_slots:
             return
         owners = [o for o in self.replica.ring.current(slot) if self.context.is_up(o)]
@@ -492,7 +496,7 @@ class AntiEntropy:
             self._begin_transfers()
 
     def drop_slot(self, slot: int) -> None:
-        """Drop a slot whose owners have all its entries, unless this node owns it again."""
+        """Drop a slot that has been handed over, unless this node has since regained it."""
         if self.replica.me not in self.replica.ring.all_owners[slot]:
             self._measure_page(self.replica.store.drop(slot), 0)
             self._foreign.pop(slot, None)
@@ -500,12 +504,12 @@ class AntiEntropy:
     # Purging.
 
     def _purge_some(self, now: float) -> None:
-        """Begin to purge the tombstones of the next few slots that have any."""
+        """Start purging the next few slots that have tombstones."""
         store = self.replica.store
         pressure = store.tombstone_size * TOMBSTONE_SHARE / store.size_max
         slots = sorted(store.tombstones)
         first = bisect_right(slots, self._last_searched)
-        # Evicted values can leave tombstones faster than deletes do.
+        # Eviction can create tombstones faster than deletion does.
         count = int(PURGE_SLOTS_MAX * min(pressure, 4.0)) if pressure > 1.0 else PURGE_SLOTS
         for slot in (slots[first:] + slots[:first])[:count]:
             self._last_searched = slot
@@ -521,7 +525,7 @@ class AntiEntropy:
             or not all(map(self.context.is_up, replica_sets[0]))
         ):
             return
-        # The first owner purges for all. The others only do so if they run out of memory first.
+        # The first owner purges on behalf of all, unless another runs short of memory sooner.
         rank = replica_sets[0].index(replica.me)
         if rank and pressure <= rank + 1:
             return
@@ -535,7 +539,7 @@ class AntiEntropy:
             TombstonePurge(self, slot, replica_sets[0], old[: limits.KV_PAGE_NAMES]).begin()
 
     def purge_ended(self, slot: int) -> None:
-        """Record that a purge has ended, whether or not it succeeded."""
+        """Record that a purge has finished, successfully or not."""
         del self._purging[slot]
 
     def check(self) -> None:

@@ -1,23 +1,23 @@
-"""A conditional write: Paxos per key, with the new version as its ballot.
+"""Conditional writes, implemented as per-key Paxos with the new version as the ballot.
 
-    prepare(ballot) ─▶ W promise to refuse older ballots, and return their entries
-                       does the condition hold? ─▶ accept(entry of that version) ─▶ W
+    prepare(ballot) ─▶ W owners promise to reject older ballots, and return their entries
+                       check the condition ─▶ accept(entry with that version) ─▶ W owners
 
-So a later decision always has a higher version than an earlier one. An accept that arrives late is
-older than the entry that it would replace, and changes nothing.
+A later decision therefore always has a higher version than an earlier one, and a delayed accept has
+no effect because it is older than the entry that it would replace.
 
-The newest entry found may not be at a quorum yet. It is then *renewed* before it counts: written
-again under the new ballot. Under its old ballot, it could arrive after a decision that was made
-without it. Users still see the version that it was written with, which is part of the entry
+The newest entry found may not have reached a quorum yet. In that case it is first *renewed*, that
+is, rewritten under the new ballot. Under its old ballot it could arrive after a decision that
+didn't take it into account. Users still see its original version, which is stored in the entry
 (`entry.py`).
 
-If one owner refuses a write, another may have stored it. So each try knows the ballots of the
-earlier ones, and a write that has taken effect is not repeated.
+A write that one owner rejected may have been stored by another. Each attempt therefore remembers
+the ballots of the previous ones, so that a write that has already taken effect isn't applied twice.
 
-An *update* computes the new value from the present one, on the node that requests it. So it takes
-two requests: the first prepares and returns the entry, the second carries the new value. In
-between, the first keeps the head of the key's queue, so that no other write comes between them. Its
-ballot serves the second as well.
+An *update* is a read-modify-write whose new value is computed on the requesting node. It takes two
+requests: the first runs the prepare phase and returns the entry, and the second carries the new
+value and reuses the ballot. In between, the first holds the front of the key's queue so that no
+other write can intervene.
 
 Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (arXiv:1802.07000).
 """
@@ -67,35 +67,37 @@ of them finish first."""
 
 
 UPDATE_HOLD = 0.25
-"""How long the head of a key's queue is kept for the write that completes an update [s]. It must
-cover a round trip and the caller's function. A write that comes later is still safe: its condition
-fails if another write came first."""
+"""Seconds for which the front of a key's queue is held for the write that completes an update. This
+must cover a round trip plus the caller's function. A slower write is still safe, because its
+condition fails if another write got in first.
+"""
 
 REJECTED_BALLOT_WAIT = 0.25
-"""Seconds for which a ballot that one owner has rejected waits for the remaining owners. The link
-to one of them may be broken, and then only a higher ballot can win."""
+"""Seconds to wait for the remaining owners after one has rejected the ballot. The link to one of
+them may be broken, in which case only a higher ballot can succeed.
+"""
 
 
 class ConditionalWrite(RingOperation, eq=False, kw_only=True):
-    """A conditional write. Without an entry to write, it brings the present entry to a quorum."""
+    """A conditional write or, without an entry, a read that brings the value to a quorum."""
 
     entry: bytes | None
-    """The entry to write, given in wire format; its version is set here. None: only read."""
+    """The entry to write, passed in wire format and without a version, or None to only read."""
     condition: Version | None
-    """The version that the key must have, 0: no value; None: no condition."""
+    """The version that the key must have, 0 if it must be absent, or None for no condition."""
     updater: NodeId | None = None
-    """The node that begins an update with this read; its write follows."""
+    """The node that is starting an update with this read, and whose write will follow."""
     is_held: bool = False
-    """Whether the operation has ended and only keeps the head of the queue."""
+    """Whether the operation has finished and is only holding the front of the queue."""
     earlier_read: ConditionalWrite | None = None
-    """The read of the same update, if its ballot may still be used."""
+    """The read that started this update, whose ballot may be reusable."""
     _found: dict[ReplicaOwner, bytes] = field(default_factory=dict)
     _ballot: bytes = NO_VERSION
     _accepting: bytes | None = None
     _acks: int = 0
-    """Owners that have stored the entry being accepted, or may have."""
+    """The number of owners that have, or may have, stored the entry being accepted."""
     _outcome: object = None
-    """The result once that entry is at a quorum."""
+    """The result to report once that entry reaches a quorum."""
     _tried_ballots: dict[bytes, None] = field(default_factory=dict)
     """Ballots under which an owner may have stored the caller's write."""
     _conflicts: int = 0
@@ -110,7 +112,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self.entry = self._from_wire(self.entry)
 
     def hold(self, now: float) -> None:
-        """Keep the head of the queue for `UPDATE_HOLD` seconds after the result."""
+        """Hold the front of the queue for `UPDATE_HOLD` seconds after delivering the result."""
         self._begin_phase()
         self.is_held = True
         self.deadline = self.wake_at = now + UPDATE_HOLD
@@ -131,10 +133,11 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._send_to_all(up)
 
     def _can_reuse_ballot(self, read: ConditionalWrite) -> bool:
-        """Return whether this write may use the ballot of `read` and skip its own prepare.
+        """Return whether this write can skip the prepare phase by reusing the ballot of `read`.
 
-        It may if the slot has not changed and nothing was accepted under that ballot. If the
-        condition does not hold for the entry found then, a new prepare must find the present one.
+        That requires that the slot is unchanged and nothing has been accepted under the ballot. If
+        the condition fails for the entry that `read` found, a fresh prepare is needed to find the
+        current one.
         """
         return (
             self.entry is not None
@@ -170,7 +173,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             if self.votes.done:
                 self.context.finish(self, self._outcome)
         else:
-            # Ignore entries of a copy that is not whole: they may have been deleted long ago.
+            # A replica that isn't in sync may hold entries that were deleted long ago.
             if response.entry is not None and not code & ReplicaCode.UNSYNCED:
                 self._found[owner] = self._from_wire(response.entry)
             self.votes.add(owner, synced=not code & ReplicaCode.UNSYNCED)
@@ -184,10 +187,10 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._retry_if_lost(now)
 
     def _retry_if_lost(self, now: float) -> None:
-        """If this ballot can no longer win, try again after a random pause.
+        """Retry after a random delay if this ballot can no longer reach a quorum.
 
-        An accept waits for all answers before that. If no owner has stored the entry, it has had no
-        effect.
+        The accept phase first waits for all responses, because the attempt is only known to have
+        had no effect if no owner stored the entry.
         """
         if self.votes.possible or (
             self._accepting is not None and (self._outstanding or self._to_retry)
@@ -218,13 +221,13 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._wake_by(at)
 
     def _decide(self, now: float) -> None:
-        """Choose the next step by the newest entry found, whether or not it is at a quorum."""
+        """Choose the next step based on the newest entry found, even if it lacks a quorum."""
         newest = newest_of(self._found.values())
         version = visible_version_of(newest)
         if self.entry is None:
             self._finish_at_quorum(newest, newest, now)
         elif version in self._tried_ballots:
-            # An earlier try has succeeded after all.
+            # An earlier attempt succeeded after all.
             self._finish_at_quorum(newest, version_to_int(version), now)
         elif conflict := self._conflict(newest):
             self._finish_at_quorum(
@@ -236,7 +239,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._accept(entry, version_to_int(self._ballot), now)
 
     def _finish_at_quorum(self, newest: bytes | None, outcome: object, now: float) -> None:
-        """Finish with `outcome` once the newest entry is at a quorum of each row."""
+        """Finish with `outcome` once the newest entry is on a quorum of each replica set."""
         votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
         for owner, entry in self._found.items():
             if version_of(entry) == version_of(newest):
@@ -244,7 +247,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         if newest is None or votes.done:
             self.context.finish(self, outcome)
             return
-        # Under its old ballot, it could arrive after a write that was decided without it.
+        # Under its old ballot, the entry could arrive after a write that was decided without it.
         renewed_entry = renew_entry(newest, self._ballot)
         self._accept(renewed_entry, renewed_entry if outcome is newest else outcome, now)
 
@@ -256,7 +259,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._send_to_all(up)
 
     def _conflict(self, newest: bytes | None) -> MicroosError | None:
-        """Return the error if the condition does not hold, else None."""
+        """Return a `ConflictError` if the condition fails, or None if it holds."""
         found = (
             version_to_int(visible_version_of(newest)) if newest and not is_tombstone(newest) else 0
         )
@@ -294,7 +297,7 @@ def uncertain_error(cause: str = "") -> UncertainError:
 
 
 def conflict(expected: int, found: int) -> ConflictError:
-    """Return the error for a key that does not have the expected version; 0 means no value."""
+    """Return the error for a version mismatch, where version 0 stands for an absent key."""
     if expected == 0:
         return ConflictError(
             f"the key has a value already, version {found}; read it", reason="exists", version=found

@@ -1,13 +1,13 @@
-"""The data plane of one node as a pure core: operations, copies and anti-entropy.
+"""The sans-I/O core of a node's key-value store: operations, replicas and anti-entropy.
 
-    reads, writes ─────▶ operations ───┐          ┌─▶ asks     requests to other owners
-    answers, ring, members ──▶ both    ├─ take ───┼─▶ done     results of operations
-    time ──────────────▶ anti-entropy ─┘          └─▶ answers  to writes of other nodes
-    serve(request) ────▶ replica ──▶ answer, at once
+    reads, writes ─────▶ operations ───┐          ┌─▶ requests   to other owners
+    responses, ring, members ─▶ both   ├─ take ───┼─▶ done       operation results
+    time ──────────────▶ anti-entropy ─┘          └─▶ responses  deferred, to other nodes
+    serve(request) ────▶ replica ──▶ immediate response
 
-The core asks its own copies without a message. The first owner of a key that is up coordinates the
-key's conditional writes, one after the other. Two nodes may disagree about which owner that is.
-Ballots keep the result correct then.
+Requests to the local replica are served by a direct call. A key's first live owner coordinates its
+conditional writes and runs them one at a time. Nodes may disagree about which owner that is, in
+which case Paxos ballots keep the result correct.
 """
 
 from __future__ import annotations
@@ -75,21 +75,21 @@ from microos.ring.watchers import ChangeStreamTable
 from microos.settings import KvSettings
 
 INTERNAL_TIMEOUT = 5.0
-"""Deadline of requests that the core sends on its own initiative [s]."""
+"""The timeout, in seconds, for the core's own background requests."""
 
 
 # Messages from the driver.
 
 
 class RingResponseReceived(msgspec.Struct, frozen=True, gc=False):
-    """The answer to an `SendRingRequest`."""
+    """The response to a `SendRingRequest`."""
 
     token: int
     response: AnyRingResponse
 
 
 class RingRequestFailed(msgspec.Struct, frozen=True, gc=False):
-    """An `SendRingRequest` will not be answered."""
+    """A `SendRingRequest` has failed and will get no response."""
 
     token: int
     sent: bool
@@ -97,22 +97,22 @@ class RingRequestFailed(msgspec.Struct, frozen=True, gc=False):
 
 
 class RingChanged(msgspec.Struct, frozen=True):
-    """The ring has changed, according to this node's copy of the Raft state."""
+    """The ring has changed in this node's copy of the Raft state."""
 
     ring: Ring
 
 
 class LiveMembersChanged(msgspec.Struct, frozen=True):
-    """The members that may answer, which are alive or suspect, with their boots."""
+    """The members that may respond (those that are alive or suspected), with their boot IDs."""
 
     boots: Mapping[NodeId, BootId]
     in_sync_epochs: Mapping[ReplicaOwner, int] = {}
-    """For each living process, the newest ring epoch in which all its copies were whole."""
+    """For each live process, the latest ring epoch in which all of its replicas were in sync."""
     zones: Mapping[NodeId, str] = {}
 
     @staticmethod
     def from_views(views: Iterable[RingMemberView]) -> LiveMembersChanged:
-        """Create the message from a member table."""
+        """Build the message from a member table."""
         up = [view for view in views if view.state in ("alive", "suspect")]
         return LiveMembersChanged(
             {view.node_id: view.boot for view in up},
@@ -129,8 +129,10 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
 
 
 class SendRingRequest(msgspec.Struct, frozen=True, gc=False):
-    """Send a request to an owner. The driver replies once, with `RingResponseReceived` or
-    `RingRequestFailed`."""
+    """Send a request to an owner.
+
+    The driver must follow up with exactly one `RingResponseReceived` or `RingRequestFailed`.
+    """
 
     token: int
     owner: ReplicaOwner
@@ -139,23 +141,23 @@ class SendRingRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreEffects(msgspec.Struct, frozen=True, gc=False):
-    """The work for the driver after a turn of the core."""
+    """What the store's driver must do next."""
 
     requests: tuple[SendRingRequest, ...]
     done: tuple[tuple[int, object], ...]
-    """(operation, result): a version, an entry or None, a page of names, or a MicroosError."""
+    """Operation numbers with their results: a version, an entry, None, a page or an error."""
     responses: tuple[tuple[int, CoordinateResponse | KeyChangesResponse], ...]
-    """(handle given to `serve`, answer)."""
+    """Deferred responses, each with the handle that was passed to `serve`."""
 
 
 class StoreCore:
-    """The store of one node: it coordinates operations and keeps copies.
+    """A node's key-value store, which coordinates operations and holds replicas.
 
     Args:
         me: This process.
-        random: For random pauses, and to choose the owner for a hand-over.
-        now: On this node's clock [s].
-        wall: Seconds since 1970.
+        random: Used for jitter, and to pick the owner for a handover.
+        now: The node's monotonic clock, in seconds.
+        wall: The current Unix time.
     """
 
     def __init__(
@@ -169,12 +171,13 @@ class StoreCore:
         last_operation: int = 0,
         name_of: Callable[[NodeId], str] = str,
     ) -> None:
-        """Begin with an empty store.
+        """Create an empty store.
 
         Args:
-            name_of: Returns the readable name of a node, for the messages of errors.
-            last_operation: Number of the last operation of the store that this one replaces, so
-                that a late answer to the old store cannot be taken for one to this store.
+            name_of: Returns a node's display name, for error messages.
+            last_operation: The last operation number used by the store that this one replaces.
+                Numbering continues from there so that late responses to the old store can't be
+                mistaken for responses to this one.
         """
         self.me = me
         self.random = random
@@ -187,7 +190,7 @@ class StoreCore:
         self._watchers = ChangeStreamTable()
         self.replica.store.watched = self._watchers
         self.now = now
-        """Time of the present turn, on this node's clock [s]."""
+        """The time of the current call into the core, in seconds on the node's clock."""
         self._routes = SlotRouteCache(self)
         self.reads = ReadBatcher(self, self._routes)
         self.writes = WriteBatcher(self, self._routes)
@@ -195,7 +198,7 @@ class StoreCore:
         self._in_sync_epochs: Mapping[ReplicaOwner, int] = {}
         self._zones: Mapping[NodeId, str] = {}
         self._under_replicated: int | None = None
-        """None: it must be counted again."""
+        """The cached count, or None if it must be recomputed."""
         self._number = last_operation
         self._token = 0
         self._operations: dict[int, RingOperation] = {}
@@ -207,17 +210,17 @@ class StoreCore:
             | tuple[RingResponseHandler, ReplicaOwner, None],
         ] = {}
         self._queues: dict[tuple[int, bytes], deque[ConditionalWrite]] = {}
-        """Conditional operations by key, in order. The first of each queue is in progress."""
+        """A queue of conditional operations for each key. Only the first in a queue is running."""
         self._queued: dict[int, tuple[int, bytes]] = {}
-        """The key in whose queue an operation is."""
+        """The key that each queued operation is waiting on."""
         self._ready_keys: deque[tuple[int, bytes]] = deque()
-        """Keys whose next operation must begin."""
+        """Keys whose next queued operation is ready to start."""
         self._handles: dict[int, int] = {}
-        """Operations for other nodes, with the handle for the answer; 0: no answer is needed."""
+        """Response handles of operations run for other nodes, or 0 if no response is due."""
         self._deduplicator = CoordinatorDeduplicator()
         self._coordinator_links = CoordinatorLinks()
         self._handovers: dict[int, SlotHandover] = {}
-        """Writes that hand over entries of a slot."""
+        """The handover that each handover write belongs to, by operation number."""
         self._requests: list[SendRingRequest] = []
         self._done: list[tuple[int, object]] = []
         self._responses: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
@@ -230,7 +233,7 @@ class StoreCore:
     def hedge_delay(self) -> float:
         return self.reads.response_timeout
 
-    # Requests of users.
+    # Client operations.
 
     def put(
         self,
@@ -245,16 +248,17 @@ class StoreCore:
         now: float,
         flags: int = 0,
     ) -> int:
-        """Begin a plain write or a delete; return its number.
+        """Start an unconditional write or delete, and return its operation number.
 
         Args:
-            value: The encoded value; None deletes the key.
-            left: Time to live [ms]; 0: no expiry.
-            one: Whether one acknowledgement is enough. The write goes to all owners in any case.
-            version: The version of an earlier call with an uncertain outcome; None: choose a new
-                one.
-            deadline: On this node's clock [s].
-            flags: Of the entry: `EVICTABLE` or 0.
+            value: The encoded value, or None to delete the key.
+            ttl_ms: The TTL in milliseconds, or 0 for no expiry.
+            consistency_one: Whether a single acknowledgment suffices. The write is sent to all
+                owners regardless.
+            version: The version of an earlier write with an uncertain outcome, to retry that write.
+                If None, a new version is chosen.
+            deadline: In seconds on the node's clock.
+            flags: The entry's flags, either `EVICTABLE` or 0.
         """
         number = self._take_number(now)
         if version is None:
@@ -272,7 +276,7 @@ class StoreCore:
     def get(
         self, slot: int, name: bytes, *, consistency_one: bool, deadline: float, now: float
     ) -> int:
-        """Begin a read; return its number. Its result is an entry in wire format, or None."""
+        """Start a read and return its number. The result is a wire-format entry or None."""
         number = self._take_number(now)
         if not self.reads.begin(
             number, slot, name, consistency_one=consistency_one, deadline=deadline
@@ -283,7 +287,7 @@ class StoreCore:
     def get_many(
         self, names: list[tuple[int, bytes]], *, consistency_one: bool, deadline: float, now: float
     ) -> int:
-        """Begin to read some (slot, name); return its number. Its result is that of `GetManyOperation`."""
+        """Start a `GetManyOperation` for some (slot, name) pairs and return its number."""
         number = self._take_number(now)
         self.start(
             GetManyOperation(
@@ -301,7 +305,7 @@ class StoreCore:
         return number
 
     def find(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
-        """Begin a search for names; return its number. Its result is a `find.Page`."""
+        """Start a key scan and return its number. The result is a `KeyPage`."""
         number = self._take_number(now)
         self.start(ScanOperation(self, number, 0, prefix, deadline, after=after))
         return number
@@ -320,28 +324,28 @@ class StoreCore:
         keeps_expiry: bool = False,
         flags: int = 0,
     ) -> int:
-        """Begin a conditional write or delete; return its number.
+        """Start a conditional write or delete, and return its operation number.
 
         Args:
-            condition: The version that the key must have; 0: no value.
-            keeps_expiry: Whether the key keeps its present expiry.
-            is_update: Whether this completes the update that this node began with `begin_update`.
-            flags: As for `put`.
+            condition: The version that the key must have, or 0 if it must be absent.
+            keeps_expiry: Whether to preserve the key's current expiry.
+            is_update: Whether this write completes an update started with `begin_update`.
+            flags: The same as for `put`.
         """
         flags |= CONDITIONAL | KEEPS_EXPIRY if keeps_expiry else CONDITIONAL
         entry = _entry(NO_VERSION, value, ttl_ms, flags=flags)
         return self._relay(slot, name, entry, condition, deadline, now, is_update=is_update)
 
     def begin_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
-        """Begin a read that waits for earlier conditional writes of the key; return its number.
+        """Start a read that queues behind the key's conditional writes, and return its number.
 
-        The write that completes the update is served before all others, if it arrives within
-        `conditional_write.UPDATE_HOLD` seconds.
+        The write that completes the update takes priority over all others, provided that it arrives
+        within `conditional_write.UPDATE_HOLD` seconds.
         """
         return self._relay(slot, name, None, Version(0), deadline, now, is_update=True)
 
     def end_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
-        """Begin to end an update without a write, so that other updates need not wait."""
+        """Abandon an update without writing, so that other updates can proceed."""
         return self._relay(slot, name, None, Version(0), deadline, now, is_update=False)
 
     def _relay(
@@ -372,7 +376,7 @@ class StoreCore:
         return number
 
     def cancel(self, number: int, now: float) -> None:
-        """Forget an operation. Its requests may still be executed."""
+        """Cancel an operation. Requests that it has already sent may still take effect."""
         self.now = now
         self.reads.forget(number)
         self.writes.forget(number)
@@ -383,7 +387,7 @@ class StoreCore:
             self._begin_next(number)
 
     def resolve(self, slot: int, name: bytes) -> None:
-        """Let a conditional operation decide which entry of a key is valid (for anti-entropy)."""
+        """Run a Paxos round to decide which of a key's entries is valid. Used by anti-entropy."""
         number = self._next_number()
         self._handles[number] = 0
         self._coordinate(number, slot, name, None, None, self.now + INTERNAL_TIMEOUT)
@@ -394,7 +398,7 @@ class StoreCore:
 
     @property
     def last_operation(self) -> int:
-        """The number of the newest operation."""
+        """The most recently assigned operation number."""
         return self._number
 
     def _next_number(self) -> int:
@@ -413,11 +417,12 @@ class StoreCore:
         origin: NodeId | None = None,
         is_update: bool = False,
     ) -> None:
-        """Queue a conditional operation behind the earlier ones on its key.
+        """Queue a conditional operation behind the earlier ones for the same key.
 
         Args:
-            asker: The node that requested it; None: this core needs it.
-            is_update: Whether a read begins an update, or a write completes one.
+            origin: The requesting node, or None for the core's internal operations.
+            is_update: Whether this is the read that starts an update or the write that completes
+                one.
         """
         operation = ConditionalWrite(
             self,
@@ -437,7 +442,7 @@ class StoreCore:
             and queue[0].is_held
             and (is_update or entry is None)
         ):
-            # The head of the queue is held for this node's update: this operation comes next.
+            # The front of the queue is reserved for this node's update, so it goes next.
             operation.earlier_read = queue[0]
             self._queued[number] = key
             self._operations[number] = operation
@@ -465,22 +470,22 @@ class StoreCore:
             return
         self._ready_keys.append(key)
         if len(self._ready_keys) > 1:
-            return  # The loop below runs already; recursion could exhaust the stack.
+            return  # The loop below is already running, and recursing could overflow the stack.
         while self._ready_keys:
             first = self._queues[self._ready_keys[0]][0]
             first.begin(self.now)
             self._arm(first)
             self._ready_keys.popleft()
 
-    # Requests of other nodes.
+    # Serving other nodes.
 
     def serve(
         self, request: RingRequest, sender: NodeId, now: float, handle: int
     ) -> AnyRingResponse | None:
-        """Answer a request at once, or return None if the answer follows in `StoreEffects.answers`.
+        """Return the response to a request, or None if it is deferred to `StoreEffects.responses`.
 
         Args:
-            handle: Identifies that later answer.
+            handle: Identifies the response if it is deferred.
         """
         self.now = now
         aged = self._transit.received(request, sender, now)
@@ -538,7 +543,7 @@ class StoreCore:
     def _forward(
         self, forward: ForwardToCoordinator, now: float, handle: int
     ) -> CoordinateResponse | None:
-        """Pass a request on to its coordinator, which the sender can't reach."""
+        """Forward a request to a coordinator that its sender can't reach."""
         if len(self._handles) >= limits.KV_RELAYED_MAX:
             return CoordinateResponse(ReplicaCode.REJECTED, self.ring.revision, self.stamp())
         request, number = forward.request, self._next_number()
@@ -559,7 +564,7 @@ class StoreCore:
     def _watch(
         self, request: WatchKeysRequest | PollKeysRequest, sender: NodeId, now: float, handle: int
     ) -> KeyChangesResponse | None:
-        """Update the sender's change stream, or let a poll wait for its next changes."""
+        """Update the sender's change stream, or park a poll until the stream has changes."""
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             code = ReplicaCode.WRONG_BOOT
@@ -572,7 +577,7 @@ class StoreCore:
         return KeyChangesResponse(code, self.ring.revision, self.stamp())
 
     def _respond_to_polls(self) -> None:
-        """Respond to the polls whose streams have changes, or that have waited long enough."""
+        """Respond to the polls that have changes to report or have timed out."""
         store, now_ms = self.replica.store, int(self.now * 1000.0)
         changed, store.changed = store.changed, {}
         self._watchers.notify(changed)
@@ -582,14 +587,14 @@ class StoreCore:
                 entry = store.get(slot, name, now_ms)
                 if entry is not None:
                     heads.append((name, entry[:HEADER_SIZE]))
-                elif slot in self.replica.synced:  # Otherwise the entry may be yet to arrive.
+                elif slot in self.replica.synced:  # Otherwise the entry may still arrive.
                     heads.append((name, None))
             response = KeyChangesResponse(
                 ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads)
             )
             self._responses.append((handle, response))
 
-    # The interface of every core: receive, wake, deadline, take.
+    # The core interface: receive, wake, deadline and take.
 
     def receive(
         self,
@@ -613,7 +618,7 @@ class StoreCore:
                 self._routes.invalidate()
 
     def wake(self, now: float) -> None:
-        """Do what is due: expiry of entries, deadlines and retries of operations, anti-entropy."""
+        """Run the timers that are due: key expiry, deadlines, retries and anti-entropy."""
         self.now = now
         if now >= self.replica.store.deadline:
             self.replica.store.expire(now)
@@ -631,7 +636,7 @@ class StoreCore:
 
     @property
     def deadline(self) -> float:
-        """When `wake` is next needed, on this node's clock [s]."""
+        """When to call `wake` next, in seconds on the node's clock."""
         return min(
             self._timers.deadline,
             self.reads.deadline,
@@ -642,7 +647,7 @@ class StoreCore:
         )
 
     def take(self) -> StoreEffects:
-        """Return the effects that have accumulated, and forget them."""
+        """Return and clear the accumulated effects."""
         self.reads.send()
         self.writes.send()
         if self.replica.store.changed or self._watchers.ready:
@@ -667,10 +672,10 @@ class StoreCore:
 
     @property
     def has_results(self) -> bool:
-        """Whether an operation has a result that has not been taken yet."""
+        """Whether any operation results are waiting to be taken."""
         return bool(self._done)
 
-    # Answers.
+    # Responses.
 
     def _on_request_finished(
         self, token: int, response: AnyRingResponse | None, sent: bool, now: float
@@ -699,7 +704,7 @@ class StoreCore:
                 target.on_no_response(owner, sent, now)
             self._arm(target)
 
-    # The ring.
+    # Ring changes.
 
     def _change_ring(self, change: RingChanged, now: float) -> None:
         changed = self.replica.change_ring(change.ring)
@@ -713,7 +718,7 @@ class StoreCore:
                 operation.begin(now)
                 self._arm(operation)
 
-    # Methods for operations, the fast path and anti-entropy.
+    # Services for operations, the fast path and anti-entropy.
 
     def start(self, operation: RingOperation) -> None:
         if operation.number not in self._operations:
@@ -799,7 +804,7 @@ class StoreCore:
             and not (operation.is_held or isinstance(result, MicroosError))
         ):
             self._result(number, result)
-            self._handles[number] = 0  # Its caller has the result already.
+            self._handles[number] = 0  # The caller already has the result.
             operation.hold(self.now)
             return
         self._forget(operation)
@@ -810,7 +815,7 @@ class StoreCore:
         self._begin_next(number)
 
     def _result(self, number: int, result: object) -> None:
-        """Deliver the result of an operation."""
+        """Deliver an operation's result to whoever requested it."""
         if number in self._handovers:
             self._handovers.pop(number).entry_written(
                 not isinstance(result, MicroosError), self.now
@@ -824,11 +829,11 @@ class StoreCore:
             self._done.append((number, self._to_caller_format(result)))
 
     def _to_caller_format(self, result: object) -> object:
-        """Return a result for the caller. An entry gets the time to live that remains."""
+        """Prepare a result for the caller by converting an entry's expiry to its remaining TTL."""
         return to_wire(result, int(self.now * 1000.0)) if isinstance(result, bytes) else result
 
     def _response_for(self, result: object) -> CoordinateResponse:
-        """Return the answer to the node that has requested an operation with this result."""
+        """Convert a result into the response for the node that requested the operation."""
         revision, stamp = self.ring.revision, self.stamp()
         if isinstance(result, CoordinateResponse):
             return msgspec.structs.replace(result, revision=revision, stamp=stamp)
@@ -857,10 +862,10 @@ class StoreCore:
             self._timers.remove(number, armed_at)
 
     def _arm(self, operation: RingOperation) -> None:
-        """Set the timer of an operation."""
+        """Bring an operation's timer in line with its `wake_at`."""
         number = operation.number
         if self._operations.get(number) is not operation:
-            return  # It has ended, or another operation has taken over its number.
+            return  # It has finished, or another operation has taken over its number.
         armed_at = self._armed.get(number)
         if armed_at == operation.wake_at:
             return
@@ -873,27 +878,27 @@ class StoreCore:
 
     @property
     def in_flight(self) -> int:
-        """How many operations are in progress. A late read counts twice: fast path and `GetOperation`."""
+        """The number of running operations. A hedged read counts twice, once for each path."""
         return len(self._operations) + len(self.reads) + len(self.writes)
 
     @property
     def in_sync_epoch(self) -> int:
-        """The present ring epoch if all copies of this node are whole in it, else 0."""
+        """The current ring epoch if all local replicas are in sync, or 0 otherwise."""
         return 0 if self.anti_entropy.filling else self.ring.number
 
     @property
     def under_replicated(self) -> int:
-        """How many slots of the whole ring may lack a copy. At 0, any single node may fail."""
+        """The number of slots in the ring that may lack a replica. At 0, any one node may fail."""
         if self._under_replicated is None:
             self._under_replicated = self.ring.under_replicated(self._in_sync_epochs)
         return self._under_replicated
 
     def report(self) -> tuple[Revision, dict[int, None]]:
-        """Return the ring's revision and the joint slots whose next copy here is whole."""
+        """Return the ring revision and the joint slots for which this next owner is in sync."""
         return self.ring.revision, self.replica.ready
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(entries)."""
+        """Assert all invariants, in O(entries) time."""
         self.replica.check()
         self._routes.check()
         self.reads.check()

@@ -1,4 +1,4 @@
-"""Events of the ring, for the log, metrics, the dashboard, the simulator and tests."""
+"""The ring's diagnostic events, consumed by logging, metrics, the console and tests."""
 
 import msgspec
 
@@ -7,55 +7,55 @@ from microos.ring.ring import ReplicaOwner
 
 
 class RingEpochProposed(msgspec.Struct, frozen=True):
-    """A ring epoch was agreed on."""
+    """A new ring epoch was committed."""
 
     _logged_as = ("info", "epoch_proposed")
 
     number: int
     revision: Revision
     members: int
-    """How many nodes take part."""
+    """The number of participating nodes."""
     changed: int
-    """Slots whose chain has changed."""
+    """The number of slots whose replica sets changed."""
     joint: int
-    """Slots that are joint now."""
+    """The number of slots that are now joint."""
 
 
 class SlotsSettled(msgspec.Struct, frozen=True):
-    """The next owners of these slots have become their current owners."""
+    """Some joint slots have promoted their next replica set to current."""
 
     revision: Revision
     count: int
     joint: int
-    """Slots that are still joint."""
+    """The number of slots that are still joint."""
 
 
 class ReplicasLost(msgspec.Struct, frozen=True):
-    """Too many owners of these slots are gone: writes that only they had are lost."""
+    """These slots lost so many owners that writes held only by those owners can't be recovered."""
 
     _logged_as = ("error", "copies_lost")
 
     revision: Revision
     slots: tuple[int, ...]
     owners: tuple[ReplicaOwner, ...]
-    """The former owners that are gone."""
+    """The decommissioned former owners."""
     application_data: bool = True
-    """False if no owner has reported application data. The observing node fills this in."""
+    """False if no owner has reported application data. Set by the observing node."""
 
 
 class OwnersDecommissioned(msgspec.Struct, frozen=True):
-    """These owners are dead for good, by proof or by an operator's command."""
+    """These owners were proven permanently dead, or an operator removed them by force."""
 
     _logged_as = ("warning", "owners_gone")
 
     revision: Revision
     owners: tuple[ReplicaOwner, ...]
     application_data: bool = True
-    """False if no owner has reported application data. The observing node fills this in."""
+    """False if no owner has reported application data. Set by the observing node."""
 
 
 class RingPaused(msgspec.Struct, frozen=True):
-    """No changes are proposed until the ring is resumed."""
+    """Ring changes are suspended until the ring is resumed."""
 
     _logged_as = ("warning", "ring_paused")
 
@@ -63,19 +63,19 @@ class RingPaused(msgspec.Struct, frozen=True):
 
 
 class RingResumed(msgspec.Struct, frozen=True):
-    """Changes are proposed again."""
+    """Ring changes are allowed again."""
 
     _logged_as = ("info", "ring_resumed")
 
 
 class RingRemovalsHeld(msgspec.Struct, frozen=True):
-    """Too many members are dead at once, so none is removed without an operator's command."""
+    """So many members are dead that removing any of them requires an operator."""
 
     _logged_as = ("warning", "removals_held")
 
     dead: tuple[NodeId, ...]
     limit: int
-    """How many may be removed within a minute."""
+    """The number of members that may be removed per minute."""
 
 
 RingDiagnostic = (
@@ -86,7 +86,7 @@ RingDiagnostic = (
     | RingPaused
     | RingResumed
 )
-"""Events of the replicated state, reported on every node."""
+"""Events from the replicated state machine, which every node reports."""
 
 PlannerDiagnostic = RingRemovalsHeld
-"""Events of the planner, reported by the leader alone."""
+"""Events from the planner, which only the leader reports."""

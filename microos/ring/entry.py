@@ -1,29 +1,30 @@
-"""The binary format of one entry of the store: version, expiry, flags and value.
+"""The binary format of a key-value entry: version, expiry, flags and value.
 
 | offset | size | field |
 |---|---|---|
-| 0 | 8 | stamp of the hybrid logical clock |
-| 8 | 8 | the writer: last 64 bits of its node id |
-| 16 | 6 | expiry: ms on this node's clock; on the wire, ms that remain; 0: never |
+| 0 | 8 | hybrid logical clock timestamp |
+| 8 | 8 | writer: the last 64 bits of its node ID |
+| 16 | 6 | expiry in ms on the local clock, or the remaining TTL on the wire; 0 means never |
 | 22 | 1 | flags: 1 tombstone, 2 conditional, 4 renewed, 8 keeps expiry, 16 evictable |
-| 23 | 1 | format of the value: 1 MessagePack |
-| 24 | … | value; in a renewed entry, 16 bytes before it are the version it was written with |
+| 23 | 1 | value format: 1 MessagePack |
+| 24 | … | value; a renewed entry prefixes it with its original 16-byte version |
 
-Numbers are big-endian, so comparing the first 16 bytes compares versions. All copies of an entry
-are equal except for the expiry. It is converted on sending and on receipt, because the clocks of
-two nodes are unrelated, and `transit.py` deducts the time in between.
+Integers are big-endian, so versions can be ordered by comparing the first 16 bytes. All replicas of
+an entry are identical apart from the expiry. Because the clocks of different nodes are unrelated,
+the expiry is converted to a TTL for sending and back on receipt, and `transit.py` deducts the time
+spent in transit.
 
-An entry is *renewed* when a conditional operation writes it again under a new ballot, to bring it
-to a quorum (`conditional_write.py`). Replicas compare the ballot. Users see the version that the
-entry was written with.
+An entry is *renewed* when a conditional operation rewrites it under a new ballot in order to
+replicate it to a quorum (`conditional_write.py`). Replicas then compare the ballot, while users
+still see the original version.
 
-The flag *keeps expiry* marks an update that does not change when the key expires. The coordinator
-copies the expiry of the value that it replaces and clears the flag. So time in transit does not
-extend the expiry.
+The *keeps expiry* flag marks an update that preserves the key's expiry. The coordinator copies the
+expiry from the value being replaced and clears the flag, so that time in transit can't extend it.
 
-An owner may remove an *evictable* value when its memory is full (`store.py`).
+An owner that is short of memory may discard *evictable* values (`store.py`).
 
-An entry is a single `bytes` object. A tuple or an object with slots takes 100 bytes more.
+An entry is a single `bytes` object, because a tuple or a slotted object would cost another 100
+bytes.
 """
 
 from __future__ import annotations
@@ -35,7 +36,6 @@ from microos._base.types import NodeId, Version
 HEADER_SIZE = 24
 VERSION_SIZE = 16
 FLAGS_OFFSET = 22
-"""Offset of the flags."""
 
 TOMBSTONE = 1
 CONDITIONAL = 2
@@ -44,24 +44,25 @@ KEEPS_EXPIRY = 8
 EVICTABLE = 16
 MESSAGEPACK = 1
 EXPIRY_MAX = (1 << 48) - 1
-"""An entry with a later expiry never expires [ms]."""
+"""The latest representable expiry, in milliseconds. Anything later is treated as no expiry."""
 
 NO_EXPIRY = bytes(6)
-"""The expiry field of an entry that never expires. Most entries are such, so the hot path compares
-it first."""
+"""The expiry field of an entry without a TTL. This is the common case, so hot paths test for it
+first.
+"""
 
 NO_VERSION = bytes(VERSION_SIZE)
-"""The version of a key that was never written. It is older than any other version."""
+"""The version of a key that has never been written, which sorts before all others."""
 
 NO_HEAD = NO_VERSION + b"\0"
 
 
 def pack_entry(version: bytes, *, end: int, flags: int, value: bytes) -> bytes:
-    """Return an entry.
+    """Build an entry.
 
     Args:
-        version: 16 bytes.
-        end: The expiry, or the time that remains [ms]; 0: never.
+        version: The 16-byte version.
+        end: The expiry time or remaining TTL in milliseconds, or 0 for no expiry.
     """
     assert len(version) == VERSION_SIZE
     assert 0 <= end <= EXPIRY_MAX
@@ -69,41 +70,41 @@ def pack_entry(version: bytes, *, end: int, flags: int, value: bytes) -> bytes:
 
 
 def tombstone(version: bytes, *, flags: int = 0) -> bytes:
-    """Return the tombstone of a deleted or expired value."""
+    """Build a tombstone for a deleted or expired value."""
     return pack_entry(version, end=0, flags=flags | TOMBSTONE, value=b"")
 
 
 def version_bytes(stamp: int, writer: int) -> bytes:
-    """Return the version of a write: its stamp, then its writer."""
+    """Build a version from a timestamp and a writer ID."""
     return stamp.to_bytes(8, "big") + writer.to_bytes(8, "big")
 
 
 def writer_of(node_id: NodeId) -> int:
-    """Return the part of a node id that versions contain."""
+    """Return the writer ID that a node uses in its versions."""
     return int(node_id[-16:], 16)
 
 
 def version_of(entry: bytes | None) -> bytes:
-    """Return the version of an entry, or `NO_VERSION` if there is no entry."""
+    """Return an entry's version, or `NO_VERSION` if `entry` is None."""
     return NO_VERSION if entry is None else entry[:VERSION_SIZE]
 
 
 def head_of(entry: bytes | None) -> bytes:
-    """Return version and flags, equal on all copies of an entry; `NO_HEAD` if there is none."""
+    """Return the version and flags, which are identical on all replicas, or `NO_HEAD` for None."""
     return (
         NO_HEAD if entry is None else entry[:VERSION_SIZE] + entry[FLAGS_OFFSET : FLAGS_OFFSET + 1]
     )
 
 
 def visible_version_of(entry: bytes | None) -> bytes:
-    """Return the version that users see: the one that the entry was written with."""
+    """Return the version that users see, which for a renewed entry is its original version."""
     if entry is not None and entry[FLAGS_OFFSET] & RENEWED:
         return entry[HEADER_SIZE : HEADER_SIZE + VERSION_SIZE]
     return version_of(entry)
 
 
 def renew_entry(entry: bytes, ballot: bytes) -> bytes:
-    """Return the entry under a new ballot, with its original version in front of the value."""
+    """Return the entry under a new ballot, keeping its original version in front of the value."""
     flags = bytes((entry[FLAGS_OFFSET] | CONDITIONAL | RENEWED,))
     value = (
         entry[HEADER_SIZE:]
@@ -120,7 +121,7 @@ def renew_entry(entry: bytes, ballot: bytes) -> bytes:
 
 
 def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
-    """Return `entry` as the coordinator writes it under a ballot, in place of `before`."""
+    """Return `entry` with `ballot` as its version, inheriting the expiry of `before` if flagged."""
     end, flags = entry[VERSION_SIZE:FLAGS_OFFSET], entry[FLAGS_OFFSET]
     if flags & KEEPS_EXPIRY and before is not None:
         end = before[VERSION_SIZE:FLAGS_OFFSET]
@@ -128,7 +129,7 @@ def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
 
 
 def version_to_int(version: bytes) -> Version:
-    """Return a version as the integer that users see; 0 means no version."""
+    """Convert a version to the integer that users see. `NO_VERSION` becomes 0."""
     return Version(int.from_bytes(version, "big"))
 
 
@@ -141,7 +142,7 @@ def is_tombstone(entry: bytes) -> bool:
 
 
 def is_evictable(entry: bytes) -> bool:
-    """Return whether an owner may remove the value when its memory is full."""
+    """Return whether an owner that is short of memory may evict the value."""
     return entry[FLAGS_OFFSET] & (EVICTABLE | TOMBSTONE) == EVICTABLE
 
 
@@ -162,7 +163,7 @@ def value_of(entry: bytes) -> bytes:
 
 
 def is_newer(entry: bytes, than: bytes | None) -> bool:
-    """Return whether `entry` replaces `than`. At equal versions, a tombstone replaces a value."""
+    """Return whether `entry` supersedes `than`. A tombstone wins over a value of equal version."""
     if than is None:
         return True
     mine, other = entry[:VERSION_SIZE], than[:VERSION_SIZE]
@@ -170,7 +171,7 @@ def is_newer(entry: bytes, than: bytes | None) -> bool:
 
 
 def expire_if_due(entry: bytes, now: int) -> bytes:
-    """Return the entry, or its tombstone if it has expired at `now` [ms]."""
+    """Return the entry, or its tombstone if it has expired by `now` (in milliseconds)."""
     if entry[16:22] == NO_EXPIRY:
         return entry
     if expiry_of(entry) <= now:
@@ -179,18 +180,18 @@ def expire_if_due(entry: bytes, now: int) -> bytes:
 
 
 def to_tombstone(entry: bytes) -> bytes:
-    """Return the tombstone of a value that has expired or was evicted.
+    """Return the tombstone for an expired or evicted value.
 
-    It keeps the version of the value. So any later write replaces it, and an older value that
-    arrives late does not.
+    The tombstone inherits the value's version, so that any later write supersedes it but a delayed
+    older one doesn't.
     """
     return tombstone(entry[:VERSION_SIZE], flags=entry[FLAGS_OFFSET] & CONDITIONAL)
 
 
 def to_wire(entry: bytes, now: int) -> bytes:
-    """Return an entry for the wire: its expiry becomes the time that remains.
+    """Convert an entry to wire format by replacing its expiry with the remaining TTL.
 
-    An entry that has expired becomes its tombstone.
+    An expired entry is converted to a tombstone.
     """
     if entry[16:22] == NO_EXPIRY:
         return entry
@@ -201,15 +202,15 @@ def to_wire(entry: bytes, now: int) -> bytes:
 
 
 def from_wire(entry: bytes, now: int) -> bytes:
-    """Return a received entry: the time that remains becomes the expiry on this node's clock."""
+    """Convert an entry from wire format by replacing its TTL with an expiry on the local clock."""
     if entry[16:22] == NO_EXPIRY:
         return entry
     if is_tombstone(entry):
-        return to_tombstone(entry)  # Tombstones never expire, whatever the sender says.
+        return to_tombstone(entry)  # Tombstones never expire, even if the sender set a TTL.
     return entry[:16] + min(now + expiry_of(entry), EXPIRY_MAX).to_bytes(6, "big") + entry[22:]
 
 
 def ttl_to_ms(ttl: float | None) -> int:
-    """Return a time to live in ms, rounded up; 0 (no expiry) for None or if it is too long."""
+    """Round a TTL up to whole milliseconds. None and out-of-range TTLs become 0 (no expiry)."""
     ttl_ms = inf if ttl is None else ttl * 1000.0
     return ceil(ttl_ms) if ttl_ms < EXPIRY_MAX else 0

@@ -1,31 +1,33 @@
-"""Ring epochs: the current and the next owners of each slot, agreed on in the Raft log.
+"""Ring epochs: each slot's current and next replica set, as agreed through the Raft log.
 
-                 Propose                  next owners pull               Settle
+                 propose                  next owners pull               settle
      settled ──────────────▶ joint ──────────────────────────▶ joint ──────────▶ settled
-     current               current + next                                   current = what
-                             │      ▲                                       was next
-                             └──────┘ Propose: the new row replaces next;
+     current               current + next                                   next becomes
+                             │      ▲                                       current
+                             └──────┘ propose: the new replica set replaces next;
                                       if it equals current, the slot is settled again
 
-Each slot changes independently, and its chain never has more than two rows. All slots share one
-table with three replicas (`placement.py`). A row contains the owners from the table of the newest
-ring epoch, with the boots that they have in it. So the restart of a member is a change of owners,
-although the table stays the same. So is a change of their order, because the first owner
-coordinates the key's conditional writes.
+Slots change independently, and none ever has more than two replica sets. All slots share one
+placement table with a replication factor of three (`placement.py`). A replica set combines the
+latest epoch's table with the boot IDs of that epoch's members, so restarting a member changes the
+owners even though the table stays the same. Reordering the owners is a change too, because the
+first one coordinates conditional writes.
 
-The row of the newest epoch is next in a joint slot, and current in a settled one. Rows are stored
-as they are. So no older epoch is stored, however many slots are joint.
+The latest epoch's replica set is `next` in a joint slot and `current` in a settled one. Replica
+sets are stored explicitly, so older epochs never need to be retained, however many slots are joint.
 
-An owner is *gone* only on proof, never on suspicion: a newer boot of its node takes part, it has
-left, or an operator has declared it. If too few current owners of a slot remain to have one in
-common with every quorum, writes that only the others had are lost. The slot may settle all the
-same, and is reported as lossy.
+An owner is *decommissioned* only on proof, never on suspicion: a newer boot of its node has joined,
+it has left, or an operator has removed it by force. If too few of a slot's current owners remain to
+intersect every quorum, writes held only by the others are lost. The slot can still settle, but is
+reported as lossy.
 
-State and commands are values. `apply` is a deterministic and total function of both.
+The state and the commands are immutable values, and `apply` is a deterministic, total function of
+them.
 
-Encoded form, one MessagePack array: revision, number, members, owners (sorted), current and next
-(per slot three indexes of owners, each 2 bytes little-endian, 0xFFFF for none), positions (per slot
-8 bytes little-endian), gone, newest boots, pause; about 20 KiB.
+The state is encoded as a MessagePack array of about 20 KiB: revision, epoch number, members, sorted
+owners, current and next replica sets (three little-endian 16-bit owner indexes per slot, with
+0xFFFF for none), positions (a little-endian 64-bit integer per slot), decommissioned owners, newest
+boots, and pause reason.
 
 Source: the stages of topology changes in ScyllaDB (docs/dev/topology-over-raft.md in its
 repository); Aguilera et al., "Dynamic Atomic Storage Without Consensus" (2011).
@@ -71,52 +73,51 @@ _NO_POSITIONS = (Revision(0),) * SLOTS
 
 
 class DecommissionReason(IntEnum):
-    """Why an owner is known to be dead for good."""
+    """The evidence that an owner is permanently dead."""
 
     BOOT = 0
-    """A newer boot of its node takes part."""
+    """A newer boot of the same node has joined the ring."""
     LEFT = 1
-    """It has left the cluster, or a newer boot of its node does not take part."""
+    """The owner left the cluster, or its node restarted without rejoining the ring."""
     OPERATOR = 2
-    """An operator has declared it dead."""
+    """An operator removed the owner by force."""
 
 
 class RingState(msgspec.Struct, frozen=True):
-    """The ring state that Raft replicates; immutable."""
+    """The immutable ring state that Raft replicates."""
 
     revision: Revision = Revision(0)
-    """Revision of the last command that changed something; 0: none has."""
+    """The revision of the last effective command, or 0 if there hasn't been one."""
     number: int = 0
-    """The newest ring epoch; 0 before the first."""
+    """The latest ring epoch, or 0 before the first."""
     members: tuple[RingMember, ...] = ()
-    """The members of the newest ring epoch, sorted by node."""
+    """The members of the latest ring epoch, sorted by node ID."""
     current: tuple[ReplicaSet, ...] = _NO_REPLICA_SETS
-    """The current owners of each slot; empty rows before the first epoch."""
+    """Each slot's current replica set, which is empty before the first epoch."""
     next: tuple[ReplicaSet, ...] = _NO_REPLICA_SETS
-    """The next owners of each slot; an empty row means that the slot is settled."""
+    """Each slot's next replica set, which is empty if the slot is settled."""
     positions: tuple[Revision, ...] = _NO_POSITIONS
     """For each slot, the revision of the command that last changed it."""
     decommissioned: Mapping[ReplicaOwner, DecommissionReason] = msgspec.field(default_factory=dict)
-    """Owners in some chain that are proven dead, sorted."""
+    """Owners that are permanently dead but still appear in a replica set, in sorted order."""
     newest: Mapping[NodeId, tuple[Incarnation, BootId]] = msgspec.field(default_factory=dict)
-    """The newest known boot of each node that is a member or an owner, sorted by node. A proposer
-    with older information cannot prove that boot dead by proposing an older one."""
+    """The newest known boot of each member and owner, sorted by node ID. This stops a proposer with
+    stale information from decommissioning that boot by proposing an older one.
+    """
     paused: str = ""
-    """Why nothing is proposed at present; empty if the ring is not paused."""
+    """The reason why ring changes are paused, or an empty string if they aren't."""
 
     def joint(self) -> tuple[int, ...]:
-        """Return the joint slots, ascending."""
+        """Return the joint slots in ascending order."""
         return tuple(slot for slot, replica_set in enumerate(self.next) if replica_set)
 
     def owners(self) -> tuple[ReplicaOwner, ...]:
-        """Return all owners of any slot, sorted."""
+        """Return every owner of any slot, in sorted order."""
         return _owners(self.current, self.next)
 
     def ring(self, before: Ring | None = None) -> Ring:
-        """Return the snapshot for lookups. It shares unchanged chains with `before`.
-
-        Cost:
-            About 1 ms.
+        """Build a lookup snapshot, sharing unchanged replica sets with `before`. Takes about 1
+        ms.
         """
         replica_sets = [_active_sets(*pair) for pair in zip(self.current, self.next, strict=True)]
         if before is not None:
@@ -140,7 +141,7 @@ class RingState(msgspec.Struct, frozen=True):
         )
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(slots), and a table."""
+        """Assert all invariants. This recomputes the placement table."""
         nodes = [member.node_id for member in self.members]
         assert nodes == sorted({*nodes})
         assert len(self.current) == len(self.next) == len(self.positions) == SLOTS
@@ -155,7 +156,7 @@ class RingState(msgspec.Struct, frozen=True):
         assert list(self.decommissioned) == [
             owner for owner in owners if owner in self.decommissioned
         ]
-        # Only an operator can declare a present member dead.
+        # Only an operator can decommission a current member.
         assert all(
             self.decommissioned.get(member.owner, DecommissionReason.OPERATOR)
             is DecommissionReason.OPERATOR
@@ -164,44 +165,44 @@ class RingState(msgspec.Struct, frozen=True):
         assert list(self.newest) == sorted({*nodes, *(owner.node_id for owner in owners)})
 
 
-# Commands: MessagePack arrays that begin with their tag.
+# Commands, encoded as tagged MessagePack arrays.
 
 
 class ProposeRingEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Begin the next ring epoch."""
+    """Start the next ring epoch."""
 
     number: int
-    """The number after the newest epoch. So one of two concurrent proposals is refused."""
+    """Must be the latest epoch plus one, so that only one of two concurrent proposals succeeds."""
     members: tuple[RingMember, ...]
-    """Sorted by node, each once; at least one."""
+    """At least one member, sorted by node ID and without duplicates."""
     decommissioned: tuple[ReplicaOwner, ...] = ()
-    """Owners that will not answer again: they have left, or restarted without taking part."""
+    """Owners that have left, or whose node has restarted without rejoining the ring."""
     digest: int = 0
-    """Digest of the table that the proposer has computed (`placement.digest`)."""
+    """The digest of the proposer's placement table (`placement.digest`)."""
 
 
 class SettleSlots(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Make the next row current in these slots, unless they have changed since `seen`."""
+    """Promote the next replica set of these slots, unless they have changed since `seen`."""
 
     slots: bytes
-    """Bit set. Slots that are not joint, or have changed since `seen`, are left as they are."""
+    """A bit set. Slots that aren't joint or have changed since `seen` are skipped."""
     seen: Revision
-    """The ring revision that the proposer knew."""
+    """The ring revision that the proposer based its decision on."""
     lossy: bytes = b""
-    """Bit set of the slots whose copies are lost in part; empty: none."""
+    """A bit set of the slots that may have lost data, or empty if there are none."""
 
 
 class DecommissionOwners(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """An operator declares these owners dead for good. If one is alive, data may be lost."""
+    """An operator's declaration that owners are permanently dead. A wrong one can lose data."""
 
     owners: tuple[ReplicaOwner, ...]
 
 
 class PauseRing(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Stop proposals until the ring is resumed."""
+    """Reject proposals until the ring is resumed."""
 
     reason: str
-    """Not empty, at most `limits.LABEL_LENGTH` characters."""
+    """Between 1 and `limits.LABEL_LENGTH` characters."""
 
 
 class ResumeRing(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -212,11 +213,11 @@ RingCommand = ProposeRingEpoch | SettleSlots | DecommissionOwners | PauseRing | 
 decode_command: Decoder[RingCommand] = Decoder(RingCommand)
 
 
-# Results of commands.
+# Command results.
 
 
 class RingCommandRejected(msgspec.Struct, frozen=True):
-    """The command is refused: class name of the error, reason, message."""
+    """A rejected command, described by an exception's class name, reason and message."""
 
     error: str
     reason: str
@@ -224,21 +225,21 @@ class RingCommandRejected(msgspec.Struct, frozen=True):
 
 
 class RingCommandResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The state is as the command requires."""
+    """The result of a successful command."""
 
     revision: Revision
-    """Revision of the state."""
+    """The state's revision after the command."""
     number: int
-    """The newest ring epoch."""
+    """The latest ring epoch."""
     count: int
-    """How many slots or owners the command changed."""
+    """The number of slots or owners that the command changed."""
 
 
 class RingTransition(msgspec.Struct, frozen=True):
-    """State, answer and notes after a command."""
+    """The new state, result and diagnostic events that a command produced."""
 
     state: RingState
-    """The same object as before if the command changed nothing."""
+    """The same object as before if the command had no effect."""
     result: RingCommandResult | RingCommandRejected
     notes: tuple[RingDiagnostic, ...] = ()
 
@@ -248,14 +249,13 @@ def apply(
 ) -> RingTransition:
     """Apply one command to the state.
 
+    `ProposeRingEpoch` computes a placement table; the other commands take O(slots) time.
+
     Args:
         state: The state before the command.
-        command: Decoded, but not yet checked against the state.
-        revision: Log index of the command; above the state's revision.
-        kept: Cached scores of earlier tables. They change the cost, never the result.
-
-    Cost:
-        `ProposeRingEpoch`: a table. Others: O(slots).
+        command: A decoded command that hasn't been validated against the state.
+        revision: The command's log index, which must exceed the state's revision.
+        cache: Scores from earlier tables. They affect only the speed, never the result.
     """
     assert revision > state.revision
     match command:
@@ -279,11 +279,11 @@ def apply(
             return RingTransition(after, _result(after), (RingResumed(),))
 
 
-# Propose.
+# Proposing an epoch.
 
 
 def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingCommandRejected | None:
-    """Return why a proposal is refused, or None if it is not."""
+    """Return the rejection for an invalid or stale proposal, or None if it is acceptable."""
     members = command.members
     if command.number != state.number + 1:
         return RingCommandRejected(
@@ -322,7 +322,7 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
 
 
 def is_valid_member(member: RingMember) -> bool:
-    """Return whether every field of a member is within its range."""
+    """Return whether all of a member's fields are in range."""
     return (
         0 < len(member.node_id.encode()) <= limits.NAME_LENGTH
         and 0 < member.boot < 1 << 64
@@ -352,7 +352,7 @@ def _propose(
             continue
         changed[slot] = None
         if not current[slot]:
-            current[slot] = replica_set  # The first epoch: there are no owners to pull from.
+            current[slot] = replica_set  # In the first epoch there is no data to transfer.
         else:
             next[slot] = () if replica_set == current[slot] else replica_set
     decommissioned = {**state.decommissioned, **_decommissioned_by(state, command)}
@@ -373,7 +373,7 @@ def _propose(
 def _decommissioned_by(
     state: RingState, command: ProposeRingEpoch
 ) -> dict[ReplicaOwner, DecommissionReason]:
-    """Return the owners that a proposal proves dead."""
+    """Return the owners that a proposal proves to be permanently dead."""
     boots = {member.node_id: member.boot for member in command.members}
     replaced = [o for o in state.owners() if boots.get(o.node_id, o.boot) != o.boot]
     return {
@@ -382,7 +382,7 @@ def _decommissioned_by(
     }
 
 
-# Settle.
+# Settling slots.
 
 
 def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingTransition:
@@ -406,7 +406,7 @@ def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingT
     return RingTransition(after, _result(after, len(changed)), tuple(notes))
 
 
-# Gone, Pause.
+# Decommissioning and pausing.
 
 
 def _decommission(
@@ -445,7 +445,7 @@ def _pause(state: RingState, command: PauseRing, revision: Revision) -> RingTran
     return RingTransition(after, _result(after), (RingPaused(command.reason),))
 
 
-# Common parts.
+# Shared helpers.
 
 
 def _with_replica_sets(
@@ -456,7 +456,7 @@ def _with_replica_sets(
     changed: Mapping[int, None],
     decommissioned: Mapping[ReplicaOwner, DecommissionReason],
 ) -> RingState:
-    """Return the state with new chains, without records of former owners and nodes."""
+    """Return the state with new replica sets, pruning the records of former owners and nodes."""
     owners = _owners(current, next)
     newest = dict(state.newest)
     newest.update({m.node_id: (m.incarnation, m.boot) for m in state.members})
@@ -480,7 +480,7 @@ def _with_replica_sets(
 def _place_replicas(
     members: Iterable[RingMember], cache: PlacementCache | None
 ) -> tuple[ReplicaSet, ...]:
-    """Return the owners of each slot; equal rows are the same object."""
+    """Return each slot's replica set. Equal replica sets share one object."""
     owners = [member.owner for member in members]
     found = placement_table(members, REPLICAS, cache)
     replica_sets = {indexes: tuple(owners[index] for index in indexes) for indexes in found}
@@ -525,7 +525,7 @@ _NO_OWNER = 0xFFFF
 
 
 def encode_state(state: RingState) -> bytes:
-    """Return a state as bytes; equal states give equal bytes. Cost: about 1 ms."""
+    """Encode a state deterministically. Takes about 1 ms."""
     owners = state.owners()
     index = {owner: number for number, owner in enumerate(owners)}
 
@@ -555,10 +555,10 @@ def encode_state(state: RingState) -> bytes:
 
 
 def decode_state(data: bytes) -> RingState:
-    """Return the state that `frozen` has encoded.
+    """Decode the output of `encode_state`.
 
     Raises:
-        RemoteProtocolError: The bytes are not a valid state.
+        RemoteProtocolError: If the data is not a valid ring state.
     """
     found = _decode_snapshot(data)
     try:

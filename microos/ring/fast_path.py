@@ -1,24 +1,24 @@
-"""The fast path of reads and plain writes: one round trip to owners of a settled slot.
+"""The batched fast path for reads and unconditional writes on settled slots.
 
-    operations of one turn ─▶ one request to each owner ─┬─▶ enough agree ─▶ done
-                                                         └─▶ any doubt ─▶ `GetOperation` or `PutOperation`
+    one loop iteration's operations ─▶ one request per owner ─┬─▶ enough agree ─▶ done
+                                                              └─▶ any doubt ─▶ slow path
 
-| coordinator | a read | a write |
+| coordinator | read | write |
 |---|---|---|
-| an owner | asks one other owner for the version only | is stored here and sent to the others |
-| another node | asks one owner for the entry, one for the version | is sent to all owners |
+| an owner | asks one other owner for the version only | stores locally and sends to the others |
+| another node | asks one owner for the entry and one for the version | sends to all owners |
 
-A write first needs the owners' clocks; `put.py` explains why. The answer to a request with writes
-also contains the clock of the receiver, for the writes that begin in the same turn. A request
-without writes is sent only if there is none with writes.
+A write first needs the owners' clocks, for the reason given in `put.py`. Clock requests are
+piggybacked on the writes that are sent in the same iteration, and go out on their own only if there
+are none.
 
-Nearly all reads and writes end here. They need no `RingOperation`, no timer and no message of their
-own, so under load a round trip costs a tenth of what it would. All other cases begin again as a
-`GetOperation` or a `PutOperation`, which can handle them: a slot that changes, copies that differ or are not whole,
-missing answers.
+Nearly all reads and writes complete here. They need no `RingOperation`, timer or message of their
+own, which makes a round trip about ten times cheaper under load. Anything unusual (a changing slot,
+replicas that differ or are not in sync, a missing response) restarts on the slow path as a
+`GetOperation` or `PutOperation`.
 
-Source: digest reads of Lakshman and Malik, "Cassandra: a decentralized structured storage system"
-(LADIS 2009).
+Source: the digest reads in Lakshman and Malik, "Cassandra: a decentralized structured storage
+system" (LADIS 2009).
 """
 
 from __future__ import annotations
@@ -61,14 +61,15 @@ from microos.ring.slot_transfer import RingResponseHandler
 W = TypeVar("W")
 
 WRITE_FALLBACK_DELAY = 0.25
-"""A write without enough acknowledgements after this time falls back to a `PutOperation`. If answers usually
-take long, it waits longer [s]."""
+"""Seconds without enough acknowledgments after which a write falls back to the slow path. The delay
+grows if responses are typically slow.
+"""
 
 LATE_FACTOR = 3.0
-"""An answer is late after this multiple of the average latency."""
+"""A response counts as late after this multiple of the average latency."""
 
 LATENCY_MAX = 0.3
-"""Upper bound of the average latency, however long answers take [s]."""
+"""The cap, in seconds, on the samples that make up the average latency."""
 
 
 class FastPathContext(RingOperationContext, Protocol):
@@ -79,13 +80,13 @@ class FastPathContext(RingOperationContext, Protocol):
     def send_background_request(
         self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
     ) -> None:
-        """Send a request; its answer goes to `requester.answered`, once."""
+        """Send a request, later calling `requester.on_response` exactly once."""
 
     def complete(self, number: int, result: object) -> None:
-        """End the operation with this number, whether or not it has fallen back."""
+        """Complete an operation, whether or not it has fallen back to the slow path."""
 
     def start(self, operation: RingOperation) -> None:
-        """Begin an operation, unless one with its number has begun already."""
+        """Start an operation, unless one with the same number is already running."""
 
 
 class SlotRoute(msgspec.Struct, frozen=True, gc=False):
@@ -96,17 +97,19 @@ class SlotRoute(msgspec.Struct, frozen=True, gc=False):
     others: tuple[ReplicaOwner, ...]
     """The other owners that are up."""
     near: tuple[ReplicaOwner, ...]
-    """Of these, the ones in the region of this node."""
+    """The subset of `others` in this node's region."""
     needed: int
-    """How many of the others complete a quorum, given this node's copy if it has one."""
+    """The number of other owners needed for a quorum, counting the local replica if there is
+    one.
+    """
 
     def readable(self, count: int) -> tuple[ReplicaOwner, ...]:
-        """Return the others from which `count` are to be read: the near ones if they are enough."""
+        """Return the candidates for `count` reads, preferring nearby owners if there are enough."""
         return self.near if count <= len(self.near) else self.others
 
 
 class SlotRouteCache:
-    """The routes to all slots, valid until the ring changes or a member comes or goes."""
+    """Caches each slot's route until the ring or the set of live members changes."""
 
     def __init__(self, context: FastPathContext) -> None:
         self._context = context
@@ -133,27 +136,27 @@ class SlotRouteCache:
         )
 
     def invalidate(self) -> None:
-        """Drop all routes: the ring has changed, or a member has come or gone."""
+        """Discard all routes after a change to the ring or the live members."""
         self._known.clear()
 
     def check(self) -> None:
-        """Assert that the cached routes are right."""
+        """Assert that the cached routes are up to date."""
         assert all(self._find(slot) == route for slot, route in self._known.items())
 
 
 class InFlightBatch(msgspec.Struct, eq=False):
-    """One request to one owner, for several operations."""
+    """A request to one owner on behalf of several operations."""
 
     batcher: FastPathBatcher[Any]
     numbers: list[int]
-    """The operations that it asks for, in order. Empty once it is answered."""
+    """The operations in the request, in order. Cleared when the response arrives."""
     clocks: list[int]
-    """The writes that wait for the owner's clock. Empty once it is answered."""
+    """The writes waiting for the owner's clock. Cleared when the response arrives."""
     revision: int
     """The ring revision that the request is based on."""
     sent: float
     late_at: float
-    """When operations without an answer fall back [s]."""
+    """When operations that are still waiting fall back to the slow path."""
 
     @property
     def is_complete(self) -> bool:
@@ -173,46 +176,46 @@ class InFlightBatch(msgspec.Struct, eq=False):
 
 
 class UnsentBatch(msgspec.Struct, gc=False):
-    """The items for the next request to one owner, sent at the end of the turn."""
+    """The items collected for one owner, to be sent at the end of the loop iteration."""
 
     numbers: list[int]
     items: list[Any]
-    """One item for each number."""
+    """One item per operation number."""
     clocks: list[int]
-    """The writes that wait for the owner's clock."""
+    """The writes waiting for the owner's clock."""
 
 
 class FastPathBatcher(Generic[W]):
-    """The common part of reads and writes: collects the requests of one turn to each owner.
+    """Base class that batches one loop iteration's requests by owner.
 
     Args:
-        timeout: How long to wait for an answer; longer if answers usually take long [s].
+        timeout: Minimum seconds to wait for a response. The timeout grows with the latency.
     """
 
     def __init__(self, context: FastPathContext, routes: SlotRouteCache, timeout: float) -> None:
         self._context = context
         self._routes = routes
         self._timeout_min = self.response_timeout = timeout
-        """How long to wait for an answer before other owners are asked [s]."""
+        """Seconds to wait for a response before trying other owners."""
         self._latency = 0.0
-        """Average time until an answer, smoothed [s]."""
+        """An exponential moving average of the response time, in seconds."""
         self._waiting: dict[int, W] = {}
         """Unfinished operations on the fast path, by number."""
         self._next_batches: dict[tuple[ReplicaOwner, bool], UnsentBatch] = {}
-        """By owner, and whether entries are requested."""
+        """Keyed by owner and by whether the batch requests full entries."""
         self._revision = 0
-        """The ring revision when the first of them was added. Answers for slots that have changed
-        since do not count."""
+        """The ring revision when the first unsent batch was created. Responses for slots that have
+        changed since then don't count.
+        """
         self._batches: deque[InFlightBatch] = deque()
-        """Requests that are not late yet, earliest first."""
+        """Requests that haven't timed out yet, oldest first."""
 
     def observe_latency(self, seconds: float) -> None:
-        """Update the average latency."""
         self._latency += (min(seconds, LATENCY_MAX) - self._latency) / 8.0
         self.response_timeout = max(self._timeout_min, LATE_FACTOR * self._latency)
 
     def _next_batch(self, owner: ReplicaOwner, with_entries: bool) -> UnsentBatch:
-        """Return the next request to this owner, so that the caller can add to it."""
+        """Return the unsent batch for an owner, creating it if necessary."""
         batch = self._next_batches.get((owner, with_entries))
         if batch is None:
             if not self._next_batches:
@@ -221,11 +224,11 @@ class FastPathBatcher(Generic[W]):
         return batch
 
     def send(self) -> None:
-        """Send the collected requests, in pages."""
+        """Send the collected batches, split into pages."""
         batches, self._next_batches = self._next_batches, {}
         context, late_at = self._context, self._context.now + self.response_timeout
         if self._batches:
-            # Keep the order, although the timeout changes.
+            # Keep the deque sorted even though the timeout varies.
             late_at = max(late_at, self._batches[-1].late_at)
         revision, stamp = self._revision, context.stamp()
         for (owner, with_entries), gathered in batches.items():
@@ -256,29 +259,29 @@ class FastPathBatcher(Generic[W]):
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
-        """Process an owner's answer, based on a ring revision; None: there will be no answer."""
+        """Handle the response to a request made at `revision`, or None if the request failed."""
         raise NotImplementedError
 
     def clock_received(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
-        """Count the owner's clock for these writes; None: the owner has failed."""
+        """Count an owner's clock toward these writes. `response` is None if the request failed."""
         raise NotImplementedError
 
     def _overdue(self, now: float) -> Iterator[InFlightBatch]:
-        """Yield the requests whose answer is late."""
+        """Remove and yield the batches that have timed out."""
         while self._batches and self._batches[0].late_at <= now:
             yield self._batches.popleft()
 
     @property
     def deadline(self) -> float:
-        """When `wake` is next needed [s]."""
+        """When to call `wake` next."""
         while self._batches and self._batches[0].is_complete:
             self._batches.popleft()
         return self._batches[0].late_at if self._batches else inf
 
     def forget(self, number: int) -> None:
-        """Forget an operation. Its requests may still be executed."""
+        """Abandon an operation. Requests already sent for it may still take effect."""
         self._waiting.pop(number, None)
 
     @property
@@ -289,7 +292,7 @@ class FastPathBatcher(Generic[W]):
         return len(self._waiting)
 
     def check(self) -> None:
-        """Assert that the requests are in order of time."""
+        """Assert that the batches are ordered by timeout."""
         times = [batch.late_at for batch in self._batches]
         assert times == sorted(times)
 
@@ -303,15 +306,15 @@ class FastPathRead(msgspec.Struct, gc=False):
     consistency_one: bool
     is_owner: bool
     pending: int
-    """How many answers are missing. All of them are needed."""
+    """The number of outstanding responses, all of which are required."""
     head: bytes | None = None
-    """Version and flags that all answers so far agree on."""
+    """The version and flags that all responses so far agree on."""
     entry: bytes | None = None
-    """The entry from the owner that was asked for it."""
+    """The full entry, from the one owner that was asked for it."""
 
 
 class ReadBatcher(FastPathBatcher[FastPathRead]):
-    """All reads on the fast path."""
+    """Batches the reads on the fast path."""
 
     def __init__(self, context: FastPathContext, routes: SlotRouteCache) -> None:
         super().__init__(context, routes, HEDGE_DELAY)
@@ -319,7 +322,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     def begin(
         self, number: int, slot: int, name: bytes, *, consistency_one: bool, deadline: float
     ) -> bool:
-        """Begin a read; return False if it needs a `GetOperation`. Cost: 1 µs."""
+        """Start a read, or return False if it needs the slow path. Takes about 1 µs."""
         context, route = self._context, self._routes.of(slot)
         if route is None or deadline < context.now + self.response_timeout:
             return False
@@ -338,7 +341,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         self._waiting[number] = FastPathRead(
             slot, name, deadline, consistency_one, is_owner, pending
         )
-        # Rotate, so that no owner serves all reads.
+        # Rotate to spread reads across the owners.
         for rotation in range(number, number + pending):
             batch = self._next_batch(
                 others[rotation % len(others)], rotation == number and not is_owner
@@ -365,10 +368,10 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
-        """Process the answer of one owner. End the reads on which all owners that were asked agree.
+        """Handle one owner's response, completing the reads on which all queried owners agree.
 
-        Each of them had this version at some time during the read, so a quorum has it. If the slot
-        has changed since the request, they may not be a quorum any more.
+        Each of those owners held that version at some point during the read, so it has reached a
+        quorum, unless the slot has changed since the request was made.
         """
         context, waiting, now_ms = self._context, self._waiting, int(now * 1000.0)
         store, positions = context.replica.store, context.replica.ring.positions
@@ -411,7 +414,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         )
 
     def wake(self, now: float) -> None:
-        """Begin a `GetOperation` for each late read. Its fast path continues; the first result counts."""
+        """Hedge each late read on the slow path. Whichever path finishes first wins."""
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:
@@ -424,15 +427,15 @@ class FastPathWrite(msgspec.Struct, gc=False):
     slot: int
     name: bytes
     entry: bytes
-    """In wire format; without a version until enough clocks are known."""
+    """The entry in wire format. It has no version until enough clocks have been received."""
     since: int
-    """When the time to live in `entry` was measured [ms]."""
+    """When the TTL in `entry` was measured, in milliseconds."""
     deadline: float
     consistency_one: bool
     needed: int
-    """How many clocks are still needed; after that, how many acknowledgements."""
+    """The number of clocks still needed or, once there is a version, of acknowledgments."""
     pending: int
-    """How many owners have not answered yet."""
+    """The number of owners that haven't responded yet."""
 
     @property
     def has_version(self) -> bool:
@@ -440,7 +443,7 @@ class FastPathWrite(msgspec.Struct, gc=False):
 
 
 class WriteBatcher(FastPathBatcher[FastPathWrite]):
-    """All writes on the fast path."""
+    """Batches the writes on the fast path."""
 
     def __init__(self, context: FastPathContext, routes: SlotRouteCache) -> None:
         super().__init__(context, routes, WRITE_FALLBACK_DELAY)
@@ -455,16 +458,16 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         consistency_one: bool,
         deadline: float,
     ) -> bool:
-        """Begin a write; return False if it needs a `PutOperation`.
+        """Start a write, or return False if it needs the slow path.
 
         Args:
-            entry: In wire format, without a version; its time to live begins now.
+            entry: A wire-format entry without a version, whose TTL starts now.
         """
         context, route = self._context, self._routes.of(slot)
         if route is None or deadline < context.now + self.response_timeout:
             return False
         if route.is_owner and slot not in context.replica.synced:
-            return False  # This node's clock may be below acknowledged versions.
+            return False  # This node's clock may be behind acknowledged versions.
         needed = _acks_needed(route, consistency_one)
         if needed > len(route.others):
             return False
@@ -484,8 +487,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
         waiting, positions = self._waiting, self._context.replica.ring.positions
-        # The clock of an owner with another ring, or with a copy that is not whole, may be below
-        # acknowledged versions.
+        # An owner's clock may be behind acknowledged versions if it has a different ring or a
+        # replica that is not in sync.
         counts = (
             isinstance(response, MultiWriteResponse)
             and response.code == ReplicaCode.OK
@@ -553,9 +556,10 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
-        """Count the acknowledgements of one owner. End the writes that have enough.
+        """Count one owner's acknowledgments, completing the writes that have enough.
 
-        If an owner has a newer version, it is from a concurrent write. The answer counts as well.
+        An owner that has a newer version counts too, because that version must come from a
+        concurrent write.
         """
         waiting, positions = self._waiting, self._context.replica.ring.positions
         codes = b""
@@ -578,7 +582,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                 self._give_up(number, write)
 
     def _give_up(self, number: int, write: FastPathWrite) -> None:
-        """Fall back to a `PutOperation`. Answers to requests of the fast path no longer count."""
+        """Fall back to the slow path, ignoring any further fast path responses."""
         del self._waiting[number]
         now_ms = int(self._context.now * 1000.0)
         entry = to_wire(from_wire(write.entry, write.since), now_ms)
@@ -595,7 +599,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         self._context.start(put)
 
     def wake(self, now: float) -> None:
-        """Fall back for all writes that are late."""
+        """Move all late writes to the slow path."""
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:
@@ -611,7 +615,7 @@ def _acks_needed(route: SlotRoute, consistency_one: bool) -> int:
 
 
 def page_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
-    """Yield start and end of each page, limited by the number and the total size of its items."""
+    """Yield the bounds of each page, limiting both the item count and the total size."""
     start = size = 0
     for index, item_size in enumerate(sizes):
         size += item_size

@@ -1,13 +1,15 @@
-"""A search for the names of a bucket, page by page in their order.
+"""Paginated scans over the keys of a bucket, in sorted order.
 
-All owners are asked. Each returns the next names of values that it stores, in any slot. The page is
-complete as soon as a quorum of each slot has answered. So it has every name whose value was
-acknowledged before the search began.
+Every owner is asked for the next live names that it stores, across all slots. A page is complete
+once a quorum of every slot has responded, so it includes each key whose write was acknowledged
+before the scan started.
 
-A page ends with the last name of the owner whose own page ends first, because this owner may have
-further names after it. The next search begins there, on any ring.
+The page is cut off at the lowest last name among the owners that have more to list, because beyond
+that point their names are unknown. The next page continues from there, even if the ring has
+changed.
 
-A name may have no value any more. The caller reads the values, and so finds out.
+A listed key may have been deleted in the meantime, which the caller discovers when it reads the
+values.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ from microos.ring.ring import SLOTS, ReplicaOwner, slots_in
 
 
 class KeyPage(NamedTuple):
-    """Some names in ascending order."""
+    """One page of a scan, in ascending order."""
 
     names: list[bytes]
     is_last: bool
 
 
 class ScanOperation(RingOperation, eq=False):
-    """A search for names that begin with `name`. Its result is a `KeyPage`."""
+    """Lists the names that start with the prefix in `name`. The result is a `KeyPage`."""
 
     after: bytes = b""
     """The last name of the previous page."""
@@ -44,7 +46,7 @@ class ScanOperation(RingOperation, eq=False):
         context = self.context
         owners = [o for o in context.ring.holdings if o != context.me and context.is_up(o)]
         if context.me in context.ring.holdings:
-            # This node answers immediately, so the others are asked first.
+            # The local replica responds synchronously, so send the remote requests first.
             owners.append(context.me)
         self._send_to_all(owners)
 
@@ -61,12 +63,12 @@ class ScanOperation(RingOperation, eq=False):
             self._conclude(now)
 
     def _on_wake(self, now: float) -> None:
-        """Do not wait for the slowest owners if the others are enough."""
+        """Finish without the slowest owners if the others are sufficient."""
         self._wake_by(now + self.context.hedge_delay)
         self._conclude(now)
 
     def _conclude(self, now: float) -> None:
-        """End with a page if a quorum of each slot has answered; otherwise ask again."""
+        """Return a page if every slot has a quorum of responses, and otherwise retry."""
         ring = self.context.ring
         if ring.revision > self.revision:
             self.begin(now)
@@ -77,10 +79,9 @@ class ScanOperation(RingOperation, eq=False):
             self._wake_by(now + RETRY_BACKOFF.initial)
 
     def _has_quorums(self) -> bool:
-        """Return whether a quorum of each slot has answered.
+        """Return whether a quorum of every slot has responded.
 
-        Cost:
-            2 µs for each slot, if an owner is missing or its copies are not whole.
+        This takes about 2 µs per slot if any owner is missing or out of sync.
         """
         ring, found = self.context.ring, self._found
         partial = {
@@ -97,7 +98,7 @@ class ScanOperation(RingOperation, eq=False):
                 if owner in found:
                     votes.add(owner, synced=slot not in partial[owner])
             if not votes.done:
-                self.slot = slot  # The error names it.
+                self.slot = slot  # So that the error message can name it.
                 return False
         return True
 

@@ -1,7 +1,7 @@
-"""A read: ask a quorum of each row and return the newest entry.
+"""Quorum reads, which return the newest entry among a quorum of each replica set.
 
-If the answers differ, the newest entry is first written to a quorum of each row (read repair). So
-no later read can miss what this read has returned.
+If the responses differ, read repair first writes the newest entry to a quorum of each replica set,
+so that no later read can return anything older.
 
 Source: the second phase of Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly" (JACM 1995);
 Cassandra's blocking read repair.
@@ -28,29 +28,30 @@ from microos.ring.quorum import QuorumTracker, quorum_size
 from microos.ring.ring import ReplicaOwner, ReplicaSets
 
 UNDECIDED = object()
-"""The result of a read that only a conditional operation can decide."""
+"""The result of a read that can only be resolved by a Paxos round."""
 
 
 HEDGE_DELAY = 0.05
-"""A read without a quorum after this time asks the other owners as well. If answers usually take
-long, it waits longer [s]."""
+"""Seconds without a quorum after which a read also queries the remaining owners. The delay grows if
+responses are typically slow.
+"""
 
 YIELDS_MAX = 4
-"""How often a read waits for a conditional write in progress before it bids a higher ballot."""
+"""How many times a read yields to a running conditional write before preempting its ballot."""
 YIELD_BACKOFF = Backoff(0.005, 0.04, jitter=(1.0, 2.0))
 
 
 class GetOperation(RingOperation, eq=False):
-    """A read. Its result is the entry, which may be a tombstone, or None."""
+    """A read, whose result is an entry (possibly a tombstone) or None."""
 
     _replica_sets: ReplicaSets = ()
     _found: dict[ReplicaOwner, bytes | None] = field(default_factory=dict)
     _partial: dict[ReplicaOwner, None] = field(default_factory=dict)
-    """Owners that answered from a copy that is not whole."""
+    """Owners that responded from a replica that is not in sync."""
     _rest: list[ReplicaOwner] = field(default_factory=list)
-    """Owners not asked yet."""
+    """Owners that haven't been queried yet."""
     _repairing: bytes | None = None
-    """The entry that the read repair writes to a quorum."""
+    """The entry that read repair is writing to a quorum."""
     _yields: int = 0
     _full: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that had no memory for the repair."""
@@ -70,11 +71,11 @@ class GetOperation(RingOperation, eq=False):
         self._send_to_all(first)
 
     def _first(self, up: Sequence[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
-        """Return the owners to ask first: as few as can be enough, this node last."""
+        """Return the smallest sufficient set of owners to query first, with this node last."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
-        # Rotate, so that no owner serves all reads. Begin after the owner that the fast path has
-        # asked first (`fast_path.py`).
+        # Rotate to spread reads across the owners, starting after the one that the fast path tried
+        # first (`fast_path.py`).
         start = (self.number + 1) % max(1, len(others))
         order = (
             [me, *others[start:], *others[:start]] if me in up else others[start:] + others[:start]
@@ -119,14 +120,14 @@ class GetOperation(RingOperation, eq=False):
             self._send_to_rest(now)
 
     def _send_to_rest(self, now: float) -> None:
-        """Ask the remaining owners; if there are none, repeat requests to copies not whole yet."""
+        """Query the remaining owners or, if there are none, retry those that weren't in sync."""
         rest, self._rest = (
             (self._rest[:1], self._rest[1:]) if self.consistency_one else (self._rest, [])
         )
         if rest:
             self._send_to_all(rest)
         elif self._outstanding or self._to_retry:
-            pass  # They may still answer.
+            pass  # They may still respond.
         elif self.consistency_one and self._found:
             self._decide(now)
         elif self._partial:
@@ -145,7 +146,7 @@ class GetOperation(RingOperation, eq=False):
             self._send_to_rest(now)
 
     def _is_possible(self) -> bool:
-        """Return whether a quorum is possible, provided that unfinished copies become whole."""
+        """Return whether a quorum is possible, assuming that filling replicas get into sync."""
         if self._repairing is not None:
             return self.votes.possible
         votes = QuorumTracker(self._replica_sets)
@@ -168,10 +169,10 @@ class GetOperation(RingOperation, eq=False):
             self._fail(now)
 
     def _decide(self, now: float) -> None:
-        """Return the newest entry if a quorum has it; otherwise repair first.
+        """Return the newest entry if a quorum has it, and otherwise start read repair.
 
-        Entries that exist only in copies that are not whole are ignored: they may have been deleted
-        long ago.
+        Entries found only on replicas that are not in sync are ignored, because they may have been
+        deleted long ago.
         """
         responses = self._found.items()
         newest = newest_of(
@@ -180,7 +181,7 @@ class GetOperation(RingOperation, eq=False):
         if newest is None or self.consistency_one:
             self.context.finish(self, newest)
             return
-        # An owner whose clock is ahead may have replaced an expired value by its tombstone already.
+        # An owner with a fast clock may already have replaced an expiring value with its tombstone.
         behind = [owner for owner, entry in responses if is_newer(newest, entry)]
         if not behind:
             self.context.finish(self, newest)
@@ -204,11 +205,11 @@ class GetOperation(RingOperation, eq=False):
         if response.code & ReplicaCode.REJECTED:
             self._yield(now)
         elif response.code & ReplicaCode.NEWER_VERSION and is_conditional(entry):
-            # The newer write may have been decided without this entry, which then never took
-            # effect.
+            # The newer write may have been decided without this entry, in which case the entry
+            # never took effect.
             self._yield(now)
         elif response.code & ReplicaCode.TOO_OLD:
-            # Only a ballot can decide whether the value has been deleted since it was read.
+            # Only a Paxos round can tell whether the value has been deleted since it was read.
             self.context.finish(self, UNDECIDED)
         elif response.code & ReplicaCode.FULL:
             self._no_room_at(owner, now)
@@ -218,7 +219,7 @@ class GetOperation(RingOperation, eq=False):
                 self.context.finish(self, entry)
 
     def _no_room_at(self, owner: ReplicaOwner, now: float) -> None:
-        """Read again from the full owners once they are a quorum; else continue without this one.
+        """Continue without a full owner, or reread from the full owners if they form a quorum.
 
         A write that only a minority had room for must not make the previous value unreadable.
         """
@@ -239,11 +240,11 @@ class GetOperation(RingOperation, eq=False):
             super()._fail(now)
 
     def _yield(self, now: float) -> None:
-        """Wait for a conditional write in progress, then read again.
+        """Back off while a conditional write is in progress, then read again.
 
-        That write may never end, for example because its coordinator is gone. Then only a higher
-        ballot can decide the value. If all readers bid at once, they and the writer would refuse
-        each other's ballots.
+        That write may never finish, for example because its coordinator has died, and then only a
+        higher ballot can decide the value. But if every reader started a ballot immediately, the
+        readers and the writer would keep preempting each other.
         """
         if self._yields == YIELDS_MAX:
             self.context.finish(self, UNDECIDED)
@@ -255,7 +256,7 @@ class GetOperation(RingOperation, eq=False):
 
 
 def _joint_quorum(order: list[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
-    """Return a quorum of each row: first owners in both rows, then by `order`."""
+    """Return a quorum of each replica set, preferring owners in both and then following `order`."""
     ordered = sorted(
         order, key=lambda owner: -sum(owner in replica_set for replica_set in replica_sets)
     )

@@ -1,10 +1,11 @@
-"""A read of many keys at once: two copies of each key must agree on its version.
+"""Multi-key reads, in which two replicas of each key must agree on its version.
 
-    a copy here, or the entry of another owner ─┬─ confirmed by a further owner ─▶ entry
-                                                └─ any doubt ─▶ `UNDECIDED`
+    the local entry, or another owner's ─┬─ confirmed by a further owner ─▶ entry
+                                         └─ any doubt ─▶ `UNDECIDED`
 
-The caller reads an undecided key by itself. This is the fast path of `fast_path.py` for keys that
-are requested together. Without a state for each key, a read costs a third.
+The caller rereads undecided keys individually. This is the equivalent of `fast_path.py` for keys
+that are requested together, and it costs a third as much per key because it keeps no per-key state
+object.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner
 
 ANY_VERSION = b""
-"""In place of a version that another owner must have: one answer is enough."""
+"""A wildcard for the version to be confirmed, used when a single response suffices."""
 
 
 class GetManyOperation(RingOperation, eq=False, kw_only=True):
     """A read of up to `limits.KV_BATCH_MAX` keys.
 
-    Its result is a list: an entry, None or `UNDECIDED` for each key.
+    The result is a list with an entry, None or `UNDECIDED` for each key.
     """
 
     replica: Replica
@@ -36,12 +37,13 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
     _assignments: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
-    """By owner: the places of the keys whose entries it is to send, and of those that it is to
-    confirm."""
+    """For each owner, the indexes of the keys that it must return in full, and of those that it
+    only confirms.
+    """
     _heads: dict[int, bytes] = field(default_factory=dict)
-    """Without a copy here, by place: the version that the first owner has."""
+    """The first version reported for each key that has no local replica, by index."""
     _entries: dict[int, bytes | None] = field(default_factory=dict)
-    """Without a copy here, by place: the received entry."""
+    """The entry received for each key that has no local replica, by index."""
 
     response_type = MultiReadResponse
 
@@ -78,12 +80,12 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     def _choose(
         self, owners: tuple[ReplicaOwner, ...], exclude: ReplicaOwner | None = None
     ) -> ReplicaOwner:
-        """Return one of these owners, except `exclude`. Few owners get few requests."""
+        """Pick an owner other than `exclude`, preferring one that is already being queried."""
         assignments = self._assignments
         for owner in owners:
             if owner in assignments and owner is not exclude:
                 return owner
-        # Rotate, so that no owner serves all reads.
+        # Rotate to spread reads across the owners.
         start = self.number % len(owners)
         owner = owners[start] if owners[start] is not exclude else owners[start - 1]
         assignments[owner] = [], []
@@ -104,10 +106,10 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         self._end_if_complete()
 
     def _compare(self, indexes: list[int], received: tuple[bytes, ...], now_ms: int) -> None:
-        """Set the results of the keys whose copies agree.
+        """Record the results for the keys whose replicas agree.
 
         Args:
-            received: The versions that an owner has; empty where it has no vote.
+            received: The heads that one owner reported, each empty if its replica can't vote.
         """
         names, heads, entries, results = self.names, self._heads, self._entries, self._results
         positions, revision = self.context.ring.positions, self.revision
@@ -123,7 +125,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
                 continue
             elif heads[index] in (ANY_VERSION, head) and index in entries:
                 entry = entries[index]
-            else:  # The owners differ, or the entry did not fit in the page.
+            else:  # The owners disagree, or the entry didn't fit in the page.
                 continue
             if head == head_of(entry):
                 results[index] = None if entry is None else to_wire(entry, now_ms)
@@ -136,7 +138,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         self._end_if_complete()
 
     def _on_wake(self, now: float) -> None:
-        """Do not wait for a slow owner: others may confirm the rest."""
+        """Stop waiting for a slow owner, because the caller can reread the rest elsewhere."""
         self.context.finish(self, self._results)
 
     def _end_if_complete(self) -> None:

@@ -1,34 +1,37 @@
-"""The requests that store cores send to each other, each with one answer, as calls of one endpoint.
+"""The requests and responses that store cores exchange over RPC.
 
-A message is a MessagePack array `[kind, …]`. Every request begins with these fields:
+Each message is a MessagePack array `[kind, …]`, and each request gets exactly one response. All
+requests start with these fields:
 
 | field | meaning |
 |---|---|
-| boot | the boot that the request is for; a later one only answers `WRONG_BOOT` |
-| revision | revision of the sender's ring |
-| stamp | the sender's clock |
+| boot | the intended receiver's boot ID; a restarted node responds with `WRONG_BOOT` |
+| revision | the sender's ring revision |
+| stamp | the sender's version clock |
 
-| kind | request | purpose | repeatable |
-|---|---|---|---|
-| 1 | Read | return the entry of one name | yes |
-| 2 | Write | store an entry if it is newer | yes |
-| 3 | Prepare | promise to refuse older ballots, and return the entry | yes |
-| 4 | Accept | store a conditional entry, unless a newer ballot was promised | yes |
-| 5 | Compare | compare the digests of some slots | yes |
-| 6 | List | return a page of the names and versions of a slot | yes |
-| 7 | Fetch | return the entries of some names | yes |
-| 8 | Keep | store these tombstones where they are newer | yes |
-| 9 | Purge | remove these tombstones, which every owner has | yes |
-| 11 | Do | coordinate a conditional write, or the read before it | yes, at the same coordinator |
-| 12 | Many | several Read, Write, Prepare and Accept, in order | yes |
-| 13 | ReadMany | return the versions of some names, and the entries if requested | yes |
-| 14 | WriteMany | store plain entries where they are newer, and return the clock | yes |
-| 15 | Find | return a page of the names of values that begin with a prefix, over all slots | yes |
-| 16 | Watch | add keys to the sender's change stream, and remove others | in a new stream |
-| 17 | Poll | wait for the next changes of that stream | in a new stream |
-| 18 | Forward | pass a `CoordinateRequest` on to a coordinator that the sender can't reach | yes |
+| kind | request | purpose |
+|---|---|---|
+| 1 | KeyReadRequest | read one entry |
+| 2 | KeyWriteRequest | store an entry if it is newer |
+| 3 | PaxosPrepare | promise to reject older ballots, and return the entry |
+| 4 | PaxosAccept | store a conditional entry, unless a newer ballot was promised |
+| 5 | CompareDigestsRequest | compare slot digests |
+| 6 | ListSlotRequest | list a page of a slot's names and versions |
+| 7 | FetchKeysRequest | fetch entries by name |
+| 8 | StoreTombstonesRequest | store tombstones that are newer than the local entries |
+| 9 | PurgeTombstonesRequest | remove tombstones that every owner has stored |
+| 11 | CoordinateRequest | coordinate a conditional write, or the read that precedes it |
+| 12 | RingRequestBatch | process several requests of kinds 1 to 4, in order |
+| 13 | MultiReadRequest | read several versions, and optionally their entries |
+| 14 | MultiWriteRequest | store plain entries that are newer, and return the clock |
+| 15 | ScanKeysRequest | list a page of live names with a given prefix, across all slots |
+| 16 | WatchKeysRequest | add keys to the sender's change stream, or remove them |
+| 17 | PollKeysRequest | wait for the next changes on that stream |
+| 18 | ForwardToCoordinator | forward kind 11 to a coordinator that the sender can't reach |
 
-An answer contains what the sender needs to decide whether the answer counts.
+Requests are idempotent, with two restrictions: `CoordinateRequest` may only be retried at the same
+coordinator, and watch and poll requests only on a new stream. A response carries everything that
+the sender needs to decide whether it counts toward a quorum.
 """
 
 from collections.abc import Callable, Iterable
@@ -60,43 +63,47 @@ _U64 = Annotated[int, msgspec.Meta(ge=0)]
 _Stamp = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 RequestId = tuple[_Node, _U64, _U64]
-"""The node id, boot id and operation number at the origin of a request."""
+"""The originating node's ID, its boot ID, and its number for the operation."""
 
 
 class ReplicaCode:
-    """Why an answer counts or does not: bits of a plain int, because every answer is tested."""
+    """Response status flags. They are plain integers because an enum is slow on the hot path."""
 
     OK = 0
     NEWER_SLOT = 1
-    """The slot has changed since the ring revision of the request."""
+    """The slot has changed since the request's ring revision."""
     BEHIND = 2
-    """The sender has a newer ring than the receiver."""
+    """The receiver's ring is older than the sender's."""
     UNSYNCED = 4
-    """The receiver's copy is not whole yet, so it has no vote."""
+    """The receiver's replica is not in sync yet and can't vote."""
     NEWER_VERSION = 8
-    """The receiver has a newer entry. The answer contains its head."""
+    """The receiver has a newer entry, whose header is included in the response."""
     REJECTED = 16
-    """A newer ballot was promised, the change stream is unknown, or a `CoordinateRequest` wasn't forwarded."""
+    """A newer ballot was promised, the change stream is unknown, or forwarding was declined."""
     WRONG_BOOT = 32
-    """The process that the request is for no longer runs."""
+    """The process that the request was addressed to is no longer running."""
     FULL = 64
-    """There is no memory for the entry."""
+    """The receiver has no memory for the entry."""
     TOO_OLD = 128
-    """The key has no entry, and the value is not above the floor: it may have been deleted."""
+    """The key has no entry and the version is not above the GC watermark, so the value may have
+    been deleted.
+    """
     LATE = 256
-    """The request was too late for its TTLs to be trusted, and had no effect (`transit.py`).
-    In a `CoordinateResponse`: the outcome isn't known yet. Either way, the sender treats the request as lost."""
+    """The request arrived too late for its TTLs to be trusted and was ignored (`transit.py`). In a
+    `CoordinateResponse`, it means that the outcome isn't known yet. In both cases the sender treats
+    the request as lost.
+    """
 
 
 class TimestampedMessage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
-    """The field that every request and response ends with."""
+    """Base class that appends a send time to every request and response."""
 
     sent: _U64 = 0
-    """The sender's uptime in ms when it sent the message; 0 if not recorded (`transit.py`)."""
+    """The sender's uptime in milliseconds, or 0 if it wasn't recorded. See `transit.py`."""
 
 
 class RingRequest(TimestampedMessage, frozen=True, array_like=True, gc=False):
-    """The fields that every request begins with."""
+    """The fields common to all requests."""
 
     boot: _U64
     revision: _U64
@@ -107,7 +114,7 @@ class KeyReadRequest(RingRequest, frozen=True, array_like=True, tag=1, gc=False)
     slot: _Slot
     name: _Name
     head_only: bool = False
-    """Whether the value is not needed."""
+    """Whether to omit the value from the response."""
 
 
 class KeyWriteRequest(RingRequest, frozen=True, array_like=True, tag=2, gc=False):
@@ -115,7 +122,7 @@ class KeyWriteRequest(RingRequest, frozen=True, array_like=True, tag=2, gc=False
     name: _Name
     entry: _Entry
     repair: bool = False
-    """Whether this is a read repair. A repair honors a newer promise."""
+    """Whether this is a read repair, which must respect promises made to newer ballots."""
 
 
 class PaxosPrepare(RingRequest, frozen=True, array_like=True, tag=3, gc=False):
@@ -128,7 +135,7 @@ class PaxosAccept(RingRequest, frozen=True, array_like=True, tag=4, gc=False):
     slot: _Slot
     name: _Name
     entry: _Entry
-    """Its version is the ballot."""
+    """The entry to accept, whose version is the ballot."""
 
 
 class CompareDigestsRequest(RingRequest, frozen=True, array_like=True, tag=5):
@@ -164,14 +171,15 @@ class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=Fa
     slot: _Slot
     name: _Name
     entry: _Entry | None
-    """The entry to write; the coordinator sets its version. None: only read."""
+    """The entry to write, or None to only read. The coordinator assigns its version."""
     condition: _Version
-    """The version that the key must have; all zeros: no value."""
+    """The version that the key must have, or all zeros if it must be absent."""
     budget_ms: _U64
-    """How long the sender waits for the answer."""
+    """How long the sender will wait for the response."""
     is_update: bool = False
-    """Whether a read begins an update, or a write completes one. That write is served before all
-    others."""
+    """Whether this is the read that starts an update or the write that completes one. Such a write
+    goes to the front of the key's queue.
+    """
     id: RequestId | None = None
     """Lets the coordinator recognize duplicates (`relay.py`)."""
 
@@ -187,26 +195,26 @@ class MultiReadRequest(RingRequest, frozen=True, array_like=True, tag=13):
         msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX),
     ]
     entries: _U64 = 0
-    """Number of names, from the first one, whose entries are to be returned as well."""
+    """How many of the leading names to return full entries for."""
 
 
 class MultiWriteRequest(RingRequest, frozen=True, array_like=True, tag=14):
     entries: Annotated[
         tuple[tuple[_Slot, _Name, _Entry], ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)
     ]
-    """If empty, the request only asks for the owner's clock."""
+    """May be empty, in which case the request only fetches the owner's clock."""
 
 
 class ScanKeysRequest(RingRequest, frozen=True, array_like=True, tag=15, gc=False):
     prefix: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
-    """Empty: names of all buckets."""
+    """An empty prefix matches the keys of all buckets."""
     after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
 
 
 class WatchKeysRequest(RingRequest, frozen=True, array_like=True, tag=16):
     stream: _U64
     is_new: bool
-    """Whether it opens the stream, which replaces the sender's earlier one."""
+    """Whether to open a new stream, replacing the sender's previous one."""
     add: Annotated[tuple[tuple[_Slot, _Name], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
     remove: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
 
@@ -216,7 +224,7 @@ class PollKeysRequest(RingRequest, frozen=True, array_like=True, tag=17, gc=Fals
 
 
 SingleKeyRequest = KeyReadRequest | KeyWriteRequest | PaxosPrepare | PaxosAccept
-"""The requests of user operations: one name each, answered by one `ReplicaResponse`."""
+"""The requests that concern a single key and receive a `ReplicaResponse`."""
 
 AnyRingRequest = (
     SingleKeyRequest
@@ -236,7 +244,7 @@ AnyRingRequest = (
 
 
 class RingRequestBatch(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """The requests of one node to another in one turn of its loop."""
+    """The single-key requests that a node sends to one peer in one event loop iteration."""
 
     requests: Annotated[
         tuple[SingleKeyRequest, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
@@ -244,7 +252,7 @@ class RingRequestBatch(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
 
 class RingResponse(TimestampedMessage, frozen=True, array_like=True, gc=False):
-    """The fields that every answer begins with."""
+    """The fields common to all responses."""
 
     code: int
     revision: _U64
@@ -252,81 +260,81 @@ class RingResponse(TimestampedMessage, frozen=True, array_like=True, gc=False):
 
 
 class ReplicaResponse(RingResponse, frozen=True, array_like=True, tag=1, gc=False):
-    """The answer to Read, Write, Prepare, Accept, Keep and Purge."""
+    """The response to a single-key request, or to a request to store or purge tombstones."""
 
     entry: _Entry | None = None
-    """The present entry, for Read and Prepare; the head of a newer entry, for Write."""
+    """The current entry for a read or prepare, or the header of a newer entry for a write."""
     promised: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    """The newer ballot, if the request was refused because of it."""
+    """The newer ballot, if one caused the request to be rejected."""
 
 
 class CompareDigestsResponse(RingResponse, frozen=True, array_like=True, tag=2):
-    """The answer to Compare. It covers the slots whose position is the same on both nodes."""
+    """The result of a digest comparison, for the slots whose position both nodes agree on."""
 
     equal: tuple[_Slot, ...] = ()
     different: tuple[_Slot, ...] = ()
     unsynced: tuple[_Slot, ...] = ()
-    """The slots in either list whose copy at the receiver is not whole."""
+    """The slots in `equal` or `different` whose replica on the responder is not in sync."""
 
 
 class ListSlotResponse(RingResponse, frozen=True, array_like=True, tag=3):
-    """The answer to List: the names after `after`, with versions. The copy need not be whole."""
+    """A page of a slot's names and versions, which may come from a replica that is not in sync."""
 
     equal: bool = False
-    """Whether the digests are equal, so that there is nothing to list."""
+    """Whether the digests match, in which case no names are listed."""
     names: tuple[tuple[_Name, _Version], ...] = ()
     last: bool = True
     gc_watermark: Annotated[bytes, msgspec.Meta(max_length=VERSION_SIZE)] = b""
-    """The highest version of any tombstone purged from the slot."""
+    """The highest version among the tombstones purged from the slot."""
 
 
 class FetchKeysResponse(RingResponse, frozen=True, array_like=True, tag=4):
-    """The answer to Fetch: as many entries as fit in a page, in the order of the request."""
+    """As many of the requested entries as fit in a page, in request order."""
 
     entries: tuple[tuple[_Name, _Entry], ...] = ()
 
 
 class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=False):
-    """The response to Do and Forward."""
+    """The outcome of a `CoordinateRequest`, whether it was sent directly or forwarded."""
 
     version: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    """The version that was written, or the one that was found instead."""
+    """The version that was written, or the conflicting version that was found."""
     error: str = ""
-    """Class name of the error; empty if the operation succeeded."""
+    """The exception's class name, or an empty string on success."""
     reason: str = ""
     message: str = ""
     entry: _Entry | None = None
-    """The entry that a read found."""
+    """The result of a read."""
 
 
 class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):
-    """The answer to ReadMany: one head for each name, in order."""
+    """One head (version and flags) for each requested name, in request order."""
 
     heads: Annotated[
         tuple[Annotated[bytes, msgspec.Meta(max_length=HEAD_SIZE)], ...],
         msgspec.Meta(max_length=limits.KV_BATCH_MAX),
     ]
-    """Version and flags; empty where this copy has no vote."""
+    """A head is empty if the responder's replica can't vote for that slot."""
     entries: Annotated[tuple[_Entry | None, ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)] = ()
     """As many of the requested entries as fit in a page."""
 
 
 class MultiWriteResponse(RingResponse, frozen=True, array_like=True, tag=9, gc=False):
-    """The answer to WriteMany: one code for each entry, in order; 0 if it was stored.
+    """One status code for each entry, in request order. A code of 0 means that it was stored.
 
-    `code` is OK if `stamp` counts: all copies of this owner are whole, and it knows the sender's
-    ring.
+    `code` is OK if `stamp` can be used to choose a version, which requires that all of the owner's
+    replicas are in sync and that its ring is at least as new as the sender's.
     """
 
     codes: Annotated[bytes, msgspec.Meta(max_length=limits.KV_BATCH_MAX)]
 
 
 class ScanKeysResponse(RingResponse, frozen=True, array_like=True, tag=10):
-    """The answer to Find."""
+    """A page of the names that match a scan."""
 
     names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)]
     partial: Annotated[bytes, msgspec.Meta(max_length=limits.RING_SLOTS // 8)]
-    """The owned slots whose copy is not whole, as a bit set (`ring.py`); empty for none."""
+    """A bit set (`ring.py`) of the owned slots that are not in sync, or empty if there are none."""
 
     @property
     def is_last(self) -> bool:
@@ -334,12 +342,12 @@ class ScanKeysResponse(RingResponse, frozen=True, array_like=True, tag=10):
 
 
 class KeyChangesResponse(RingResponse, frozen=True, array_like=True, tag=11):
-    """The response to Poll and, without heads, to Watch."""
+    """The changes reported by a poll. Without heads, it also acknowledges a `WatchKeysRequest`."""
 
     heads: Annotated[
         tuple[tuple[_Name, _Head | None], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)
     ] = ()
-    """The head of each entry that has changed; None if the owner has no entry."""
+    """The header of each changed entry, or None if the owner has no entry for that name."""
 
 
 AnyRingResponse = (
@@ -356,7 +364,7 @@ AnyRingResponse = (
 
 
 class RingResponseBatch(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """The answer to Many: answers to the first requests, in order, as many as fit in a page."""
+    """Responses to as many of a batch's leading requests as fit in a page, in order."""
 
     responses: Annotated[
         tuple[ReplicaResponse, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
@@ -364,9 +372,9 @@ class RingResponseBatch(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 def _check_versions(stamp: int, versions: Iterable[bytes]) -> None:
-    """Reject versions, or entries that begin with them, above the sender's clock.
+    """Reject versions (or entries, which start with one) that are ahead of the sender's clock.
 
-    No correct node has such a version. If a receiver stored it, no later write would be newer.
+    Only a faulty node sends such a version, and storing it would hide all later writes to the key.
     """
     too_high = (stamp + 1).to_bytes(8, "big")
     for version in versions:
@@ -397,11 +405,11 @@ VERSION_CHECKS: dict[type, Callable[[Any], None]] = {
     FetchKeysResponse: lambda m: _check_versions(m.stamp, [entry for _, entry in m.entries]),
     RingResponseBatch: lambda m: _check_all(m.responses),
 }
-"""By kind: how to check the versions that the receiver may store. Other kinds have none."""
+"""Version validators by message type, for the messages whose versions the receiver may store."""
 
 
 def _with_version_check(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]:
-    """Return a decoder that also rejects impossible versions with a `RemoteProtocolError`."""
+    """Wrap a decoder so that it raises `RemoteProtocolError` for impossible versions."""
 
     def decode_and_check(data: bytes | memoryview) -> T:
         message = decode(data)

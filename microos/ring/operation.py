@@ -1,14 +1,15 @@
-"""The common part of all operations on a key: ask owners, count answers, retry and give up.
+"""The base class for key operations, which sends requests, counts votes and retries.
 
-    Put               ask for clocks ─▶ write once to all owners ─▶ W in each row ─▶ version
-    Get               read from R owners ─▶ equal? ─▶ entry      no: repair at W, then entry
-    ConditionalWrite  prepare at W ─▶ does the condition hold? ─▶ accept at W ─▶ version
-    Relay             send a conditional write to the first owner
+    put                fetch clocks ─▶ write once to all owners ─▶ W per replica set ─▶ version
+    get                read from R owners ─▶ equal? ─▶ entry      if not, repair W owners first
+    conditional write  prepare at W ─▶ check the condition ─▶ accept at W ─▶ version
+    relay              send a conditional write to the first owner
 
-R and W are the sizes of read and write quorums.
+R and W are the read and write quorum sizes.
 
-If an owner answers that the slot has changed, the operation waits for that ring and begins again on
-it. An owner that gives no answer is asked again while it is up, because requests may be repeated.
+If an owner reports that the slot has changed, the operation waits for the newer ring and then
+restarts. Requests are idempotent, so one that gets no response is retried for as long as the owner
+is up.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from microos.ring.ring import ReplicaOwner, ReplicaSets, Ring
 from microos.ring.version_clock import VersionClock
 
 RETRY_BACKOFF = Backoff(0.02, 0.5)
-"""Delay before a request to an owner is repeated."""
+"""The delay before retrying a request to an owner."""
 
 OWNERS_FULL = "some owners of the key have no memory left (delete other keys, or raise kv.memory)"
 
 NO_VOTES = QuorumTracker(())
-"""The votes of an operation that waits for its next try: no owner counts."""
+"""A placeholder tally that ignores all owners, used while an operation is backing off."""
 
 
 class RingOperationContext(Protocol):
@@ -43,12 +44,12 @@ class RingOperationContext(Protocol):
     stamps: VersionClock
     random: RandomSource
     writer: int
-    """The part of this node's id that versions contain."""
+    """This node's writer ID, which forms part of its versions."""
     now: float
 
     @property
     def hedge_delay(self) -> float:
-        """How long a read waits before it asks further owners [s]."""
+        """Seconds that a read waits before sending hedged requests to more owners."""
 
     @property
     def ring(self) -> Ring: ...
@@ -56,59 +57,59 @@ class RingOperationContext(Protocol):
     def send_request(
         self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest
     ) -> None:
-        """Send a request. The answer goes to `operation.answered` or `operation.unanswered`."""
+        """Send a request, later calling the operation's `on_response` or `on_no_response`."""
 
     def finish(self, operation: RingOperation, result: object) -> None:
-        """End the operation with its result, or with an error."""
+        """Complete an operation with a result or an error."""
 
     def is_up(self, owner: ReplicaOwner) -> bool:
-        """Return whether the process may answer, according to membership."""
+        """Return whether the membership protocol considers the process able to respond."""
 
     def has_restarted(self, owner: ReplicaOwner) -> bool:
-        """Return whether a newer process runs the owner's node. The next ring will have that."""
+        """Return whether the owner's node has restarted, which the next ring will reflect."""
 
     def name_of(self, node_id: NodeId) -> str:
-        """Return the readable name of a member, or its id if the name is unknown."""
+        """Return a member's display name, falling back to its ID."""
 
     def is_near(self, node_id: NodeId) -> bool:
-        """Return whether a node is in the region of this one."""
+        """Return whether a node is in the same region as this one."""
 
     def stamp(self) -> int:
-        """Return the stamp to send in messages."""
+        """Return the timestamp for outgoing messages."""
 
     def coordinate(
         self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
     ) -> None:
-        """Coordinate the write or read that `relay` would forward: this node is the first owner."""
+        """Take over `relay` and coordinate it locally, because this node is the first owner."""
 
 
 class RingOperation(msgspec.Struct, eq=False):
-    """Base class of operations. `begin` starts one. The core calls `wake` at `wake_at`."""
+    """Base class for operations. The core calls `begin` to start one and `wake` at `wake_at`."""
 
     context: RingOperationContext
     number: int
     slot: int
     name: bytes
     deadline: float
-    """On the core's clock [s]."""
+    """The time at which to give up, in seconds on the core's clock."""
     consistency_one: bool = False
-    """Whether the answer of a single owner is enough."""
+    """Whether a single owner's response suffices."""
     wake_at: float = 0.0
     generation: int = 0
-    """The number of the present phase. Answers to requests of earlier phases are ignored."""
+    """A counter of phases. Responses to requests from earlier phases are ignored."""
     revision: int = 0
-    """The ring revision that the present try is based on."""
+    """The ring revision that the current attempt is based on."""
     awaited_revision: int = 0
-    """The ring revision to wait for before the next try; 0: none."""
+    """The ring revision to wait for before the next attempt, or 0 if not waiting."""
     votes: QuorumTracker = NO_VOTES
     _outstanding: dict[ReplicaOwner, None] = {}
-    """Owners that have not answered yet."""
+    """Owners that haven't responded yet."""
     _to_retry: dict[ReplicaOwner, None] = {}
-    """Owners to ask again after the pause."""
+    """Owners to retry after the backoff delay."""
     _retries: int = 0
 
     response_type: ClassVar[type[AnyRingResponse]] = ReplicaResponse
-    """Class of the answers to its requests."""
+    """The response class that this operation's requests expect."""
 
     def __post_init__(self) -> None:
         self.wake_at = self.deadline
@@ -116,19 +117,19 @@ class RingOperation(msgspec.Struct, eq=False):
     # Events.
 
     def begin(self, now: float) -> None:
-        """Begin, or begin again on the present ring."""
+        """Start the operation, or restart it on the current ring."""
         self._begin_phase()
         self.revision = self.context.ring.revision
         self.awaited_revision = 0
         self.wake_at = self.deadline
         if self.revision == 0:
-            # Before the first ring epoch the key has no owners. That epoch is about to come.
+            # Keys have no owners until the first ring epoch, which is imminent.
             self.awaited_revision = 1
         else:
             self._begin(now)
 
     def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
-        """Process an answer to the present phase."""
+        """Handle a response that belongs to the current phase."""
         self._outstanding.pop(owner, None)
         code = response.code
         if code & ReplicaCode.WRONG_BOOT:
@@ -141,7 +142,7 @@ class RingOperation(msgspec.Struct, eq=False):
             self._on_response(owner, response, now)
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
-        """Handle a request without an answer. If it was `sent`, the owner may have executed it."""
+        """Handle a failed request. If `sent` is true, the owner may have executed it."""
         self._outstanding.pop(owner, None)
         if sent:
             self._mark_sent()
@@ -151,7 +152,7 @@ class RingOperation(msgspec.Struct, eq=False):
             self._owner_failed(owner, now)
 
     def wake(self, now: float) -> None:
-        """Give up at the deadline; otherwise ask owners again that gave no answer."""
+        """Give up if the deadline has passed, and otherwise retry the failed requests."""
         if now >= self.deadline:
             self._on_deadline(now)
             return
@@ -170,7 +171,7 @@ class RingOperation(msgspec.Struct, eq=False):
         if self.generation == generation:
             self._on_wake(now)
 
-    # Parts that subclasses replace or use.
+    # Hooks and helpers for subclasses.
 
     def _begin(self, now: float) -> None:
         raise NotImplementedError
@@ -182,13 +183,13 @@ class RingOperation(msgspec.Struct, eq=False):
         raise NotImplementedError
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
-        """Continue without an owner that is gone."""
+        """Continue without a failed owner, if a quorum is still possible."""
         self.votes.failed(owner)
         if not self._is_possible():
             self._give_up(now)
 
     def _give_up(self, now: float) -> None:
-        """Fail, unless the slot has other owners by now, or soon will have."""
+        """Fail, unless the slot's owners have changed or are about to."""
         ring = self.context.ring
         if ring.positions[self.slot] > self.revision:
             self.begin(now)
@@ -199,10 +200,10 @@ class RingOperation(msgspec.Struct, eq=False):
             self._fail(now)
 
     def _on_wake(self, now: float) -> None:
-        """Do further work of a subclass at `wake`."""
+        """Hook for a subclass's own timers, called from `wake`."""
 
     def _mark_sent(self) -> None:
-        """Record that an owner may have executed a request although it gave no answer."""
+        """Record that an owner may have executed a request without responding."""
 
     def _is_possible(self) -> bool:
         return self.votes.possible
@@ -214,13 +215,13 @@ class RingOperation(msgspec.Struct, eq=False):
         self.context.finish(self, self._no_quorum())
 
     def _begin_phase(self) -> None:
-        """Begin a phase: answers to earlier requests no longer count."""
+        """Start a new phase, invalidating the responses to all earlier requests."""
         self.generation += 1
         self._outstanding.clear()
         self._to_retry.clear()
 
     def _send_to_all(self, owners: Sequence[ReplicaOwner]) -> None:
-        """Ask owners in order. Stop if an immediate answer ends the phase."""
+        """Send to each owner in turn, stopping if a synchronous response ends the phase."""
         generation = self.generation
         for owner in owners:
             if self.generation == generation:
@@ -236,18 +237,18 @@ class RingOperation(msgspec.Struct, eq=False):
         self._retries += 1
 
     def _from_wire(self, entry: bytes) -> bytes:
-        """Return a received entry with its expiry on this node's clock."""
+        """Convert a received entry's TTL to an expiry on the local clock."""
         return from_wire(entry, int(self.context.now * 1000.0))
 
     def _to_wire(self, entry: bytes) -> bytes:
-        """Return an entry for the wire, as of now."""
+        """Convert an entry's expiry to its remaining TTL."""
         return to_wire(entry, int(self.context.now * 1000.0))
 
     def _wake_by(self, time: float) -> None:
         self.wake_at = min(self.wake_at, time)
 
     def _start_votes(self, replica_sets: ReplicaSets) -> tuple[ReplicaOwner, ...]:
-        """Begin to count votes; return the owners that are up, this node last."""
+        """Start a new tally and return the owners that are up, with this node last."""
         votes = self.votes = QuorumTracker(replica_sets)
         context, up = self.context, []
         for owner in votes.owners:
@@ -256,7 +257,7 @@ class RingOperation(msgspec.Struct, eq=False):
             else:
                 votes.failed(owner)
         if context.me in up:
-            # This node answers immediately, so the others are asked first.
+            # The local replica responds synchronously, so send the remote requests first.
             up.remove(context.me)
             up.append(context.me)
         return tuple(up)
@@ -300,7 +301,7 @@ class RingOperation(msgspec.Struct, eq=False):
 
 
 def owners_full_error(entry: bytes) -> MicroosError:
-    """Return the error for an entry that no owner has stored, because they are full."""
+    """Return the error for a write that no owner stored because all were out of memory."""
     if is_tombstone(entry):
         return OverloadedError(
             "the owners of the key have no memory for its tombstone (kv.memory); wait until all "
@@ -314,7 +315,7 @@ def owners_full_error(entry: bytes) -> MicroosError:
 
 
 def newest_of(entries: Iterable[bytes | None]) -> bytes | None:
-    """Return the newest of some entries, or None if there is none."""
+    """Return the newest of the given entries, or None if there are none."""
     newest: bytes | None = None
     for entry in entries:
         if entry is not None and is_newer(entry, newest):

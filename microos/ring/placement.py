@@ -1,27 +1,28 @@
-"""Chooses the owners of each slot: a pure function of the member list, equal on every node.
+"""Replica placement: a pure function from the member list to each slot's replica set.
 
-It uses weighted rendezvous hashing with a load cap 10 % above the ideal. Each slot ranks the
-members by score and takes the best that the caps and the rule about regions and zones allow:
+The algorithm is weighted rendezvous hashing with each member's load capped at 10% above its ideal
+share. Every slot ranks the members by score and takes the best ones that the load caps and the
+topology constraints allow:
 
     scores of slot 7    e .99   b .91   a .60   d .33   c .05
-    caps                  full                                   e has all slots it may have
-    row                         b       a       d
+    caps                  full                                   e has reached its cap
+    replica set                 b       a       d
 
-Slots are filled rank by rank: all first owners, then all second owners. So first owners are spread
-as evenly as copies. A member that joins or leaves moves little more than its share: at most 1.3
-times the ideal with up to 30 nodes.
+Slots are filled rank by rank (all first owners, then all second owners, and so on), which balances
+primaries as evenly as replicas. When a member joins or leaves, little more than its own share
+moves: at most 1.3 times the ideal amount with up to 30 nodes.
 
-The copies of a slot are spread over the regions as evenly as possible, then over the zones of each
-region, then over nodes. If no member satisfies both rules, the cap is exceeded before a region or
-zone gets too many copies. The other order left rows in too few zones. If a member has no region,
-its zone counts as one.
+A slot's replicas are spread as evenly as possible across regions, then across the zones of each
+region, then across nodes. If no member satisfies both the cap and the topology, the cap gives way,
+because the opposite priority left some replica sets in too few zones. A zone without a region
+counts as a region of its own.
 
-All arithmetic uses integers and exact fractions. Two C libraries may round floats differently, and
-then two nodes would compute different owners.
+All arithmetic uses integers and exact fractions. C libraries may round floats differently, which
+would make nodes disagree about the owners.
 
-The digest is xxh3-64 of: SEED (4 bytes little-endian), slots (2), replicas (1), cap in per cent
-above 100 (1). Then per member, in order of node id: its id, weight (1), size of its zone's name
-(1), the name, the name of its region if it has one.
+The digest is the xxh3-64 hash of SEED (4 bytes, little-endian), the slot count (2), the replication
+factor (1) and the cap in percent above 100 (1), followed for each member, in node ID order, by its
+ID, its weight (1), the length of its zone name (1), that name, and its region name if it has one.
 
 Source: Thaler, Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998); Mirrokni,
 Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
@@ -40,7 +41,7 @@ from microos._base.types import NodeId
 from microos.ring.ring import SLOTS, RingMember
 
 SEED = 0x6D6F7331
-"""The version of this function: another seed gives another placement."""
+"""The hash seed, which doubles as the algorithm's version: changing it changes the placement."""
 
 CAP_PERCENT = 110
 _CAP = Fraction(CAP_PERCENT, 100)
@@ -51,7 +52,7 @@ TopologyPath = tuple[str, ...]
 """`(region,)`, `(region, zone)` or `(region, zone, node)`."""
 
 PlacementTable = tuple[tuple[int, ...], ...]
-"""For each slot, the indexes of its owners among the members sorted by node id, best first."""
+"""For each slot, its owners in order of preference, as indexes into the sorted member list."""
 
 _NAMES = tuple(slot.to_bytes(4, "little") for slot in range(SLOTS))
 _ORDER = tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_NAMES[slot], SEED), slot)))
@@ -59,21 +60,20 @@ _ORDER = tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_NAMES[slot], SEED), 
 
 
 class PlacementCache:
-    """Caches the scores of members, which never change, from one table to the next.
+    """Caches member scores, which never change, between placement computations.
 
-    It also keeps the last table, because the restart of a member does not change it.
+    The last table is cached as well, because restarting a member doesn't affect it.
     """
 
     def __init__(self) -> None:
         self._scores: dict[tuple[NodeId, int], tuple[int, ...]] = {}
         self.last: tuple[object, PlacementTable] = None, ()
-        """The arguments of the last table, and the table."""
+        """The most recent table, preceded by the arguments that produced it."""
 
     def of(self, members: Sequence[RingMember]) -> list[tuple[int, ...]]:
-        """Return each member's scores, shape (members, 1024). Drop cached scores of other members.
+        """Return 1,024 scores for each member, and evict the cached scores of all other nodes.
 
-        Cost:
-            0.1 ms × weight for each new member.
+        Scoring a new member takes about 0.1 ms per unit of weight.
         """
         cache = {}
         for member in members:
@@ -84,10 +84,10 @@ class PlacementCache:
 
 
 def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
-    """Return a member's score in each slot, shape (1024,).
+    """Return a member's score for each of the 1,024 slots.
 
-    The maximum of `weight` uniform draws is exactly weighted rendezvous hashing, without
-    logarithms.
+    Taking the maximum of `weight` uniform draws implements weighted rendezvous hashing exactly,
+    without needing logarithms.
     """
     seeds = [xxh3(node_id.encode(), SEED + draw) for draw in range(weight)]
     return tuple(max([xxh3(name, seed) for seed in seeds]) for name in _NAMES)
@@ -96,18 +96,18 @@ def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
 def placement_table(
     members: Iterable[RingMember], replicas: int, cache: PlacementCache | None = None
 ) -> PlacementTable:
-    """Return the owners of each slot, best first.
+    """Return each slot's owners in order of preference.
+
+    This takes O(slots × members × log members) time. With cached scores, that is about 4 ms for 10
+    members and 12 ms for 50.
 
     Args:
-        members: Each node once, in any order. Only node, weight, zone and region count.
-        replicas: Owners wanted per slot. 1..`limits.RING_REPLICAS`.
-        kept: Cached scores of earlier tables. They change the cost, never the result.
+        members: Distinct nodes in any order. Only their ID, weight, zone and region matter.
+        replicas: The replication factor, from 1 to `limits.RING_REPLICAS`.
+        cache: Scores from earlier tables. They affect only the speed, never the result.
 
     Returns:
-        Shape (1024, min(replicas, members)): indexes among the members sorted by node id.
-
-    Cost:
-        O(slots × members × log members). With cached scores: 4 ms for 10 members, 12 for 50.
+        1,024 tuples of `min(replicas, len(members))` indexes into the members sorted by node ID.
     """
     ordered = sorted(members, key=lambda member: member.node_id)
     replicas = min(replicas, len(ordered))
@@ -130,13 +130,13 @@ def placement_table(
     assigned = [0] * len(ordered)
     replica_sets: list[list[int]] = [[] for _ in range(SLOTS)]
 
-    # The sort is stable, so equal scores are ordered by node id.
+    # The sort is stable, so ties are broken by node ID.
     of_slot = zip(*score, strict=True)
     indexes = range(len(ordered))
     candidates = [sorted(indexes, key=slot.__getitem__, reverse=True) for slot in of_slot]
 
     for rank in range(replicas):
-        # At rank 0, all copies of a node are primaries, so both caps apply.
+        # Every replica assigned at rank 0 is a primary, so both caps apply.
         cap = [min(caps) for caps in zip(replicas_cap, primaries_cap, strict=True)]
         cap = replicas_cap if rank else cap
         for slot in _ORDER:
@@ -170,15 +170,15 @@ def placement_table(
 def replica_quotas(
     members: Sequence[RingMember], replicas: int
 ) -> tuple[dict[TopologyPath, Fraction], dict[TopologyPath, int]]:
-    """Divide all copies by weight between the regions, then between their zones and their members.
+    """Apportion all replicas by weight among the regions, then their zones, then their members.
 
     Args:
-        members: At least `replicas`.
-        replicas: Copies of each slot, at least 1.
+        members: At least `replicas` members.
+        replicas: The replication factor, at least 1.
 
     Returns:
-        For each region, zone and member: how many copies it should have, and how many copies of one
-        slot it may have.
+        Two mappings keyed by region, zone and member: the ideal number of replicas overall, and the
+        maximum number of replicas of any one slot.
     """
     quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
     per_slot_max: dict[TopologyPath, int] = {(): replicas}
@@ -202,7 +202,7 @@ def _path(member: RingMember) -> TopologyPath:
 def split_by_weight(
     weights: Mapping[K, int], total: Fraction, ceiling: Fraction
 ) -> dict[K, Fraction]:
-    """Divide `total` by weight, with no part above `ceiling`. Others get the excess."""
+    """Split `total` by weight, capping each part at `ceiling` and redistributing the excess."""
     parts: dict[K, Fraction] = {}
     open_weights = dict(weights)
     while open_weights:
@@ -218,7 +218,7 @@ def split_by_weight(
 
 
 def digest(members: Iterable[RingMember], replicas: int) -> int:
-    """Return a digest of this function's version and the arguments of `placement_table`."""
+    """Return a digest of the algorithm's version and the arguments of `placement_table`."""
     parts = [
         SEED.to_bytes(4, "little"),
         SLOTS.to_bytes(2, "little"),

@@ -1,35 +1,37 @@
-"""Decides what the Raft leader proposes for the ring: new epochs, settled slots, a pause.
+"""The ring planner, which decides when the Raft leader proposes epochs, settles slots or pauses.
 
-    member table ─┐                        ┌▶ Propose         members joined, left or restarted
-    ring state ───┼─▶ receive, wake, take ─┼▶ Settle          the next owners have whole copies
-    reports ──────┘                        └▶ Pause, Resume   too many members are dead at once
+    member table ─┐                        ┌▶ propose         members joined, left or restarted
+    ring state ───┼─▶ receive, wake, take ─┼▶ settle          the next owners are in sync
+    reports ──────┘                        └▶ pause, resume   too many members are dead
 
-A change of members is proposed one second after the last change, and at most two seconds after the
-first. So nodes that start together share one epoch. A suspect member is neither added nor removed.
-A dead member is replaced after a delay. The delay is longer if the leader's own health is poor. If
-it is bad, no member is replaced. A member that has left, has restarted or no longer takes part is
-replaced at once.
+Membership changes are debounced, so that nodes which start together share one epoch: the planner
+proposes one second after the last change, and at most two seconds after the first. Suspected
+members are neither added nor removed. A dead member is replaced after a delay that grows as the
+leader's own health score worsens, and an unhealthy leader replaces nobody. A member that has left,
+restarted or withdrawn from the ring is replaced immediately.
 
-A process whose predecessor has crashed joins the ring only after it has stayed up for a while. This
-time doubles with each crash. Otherwise, a process that crashes at every start would soon be the
-majority of the owners of some keys. This concerns only nodes without a data directory. Others have
-the same id again, so they replace their old process in the ring. A ring that is one member short of
-three replicas admits one such process immediately, because it is a minority of every slot's owners.
+A process whose predecessor crashed is put on probation, and joins the ring only after it has stayed
+up for a period that doubles with each crash. Otherwise, the successive processes of a crash loop
+would soon make up the majority of some replica sets. This affects only nodes without a data
+directory, because the others keep their ID and simply replace their previous process in the ring. A
+ring that is one member short of three replicas admits one such process immediately, since it is a
+minority in every replica set.
 
-At most a minority of the members is removed as dead within a minute. Otherwise, a minority of nodes
-with a majority of voters could rebuild the cluster on itself. Above that limit the ring is paused,
-until no member is dead any more. After a minute it resumes also if only a minority is dead, because
-a node without a data directory never returns under its old id.
+At most a minority of the members may be removed as dead per minute. Without that limit, a small
+partition that happens to contain most of the voters could rebuild the ring around itself. When the
+limit is exceeded, the ring pauses until no member is dead. After a minute it also resumes if only a
+minority is dead, because a node without a data directory never returns under its old ID.
 
-A slot settles when all living owners in the next row, and a quorum of them, have reported whole
-copies. An owner that has run out of memory isn't waited for; its replica doesn't vote until it is
-filled. A report counts only for slots whose position its sender knew. The sender may have a newer
-ring than this node. That is safe, because `SettleSlots` contains the revision that this node has seen.
+A slot settles once all live owners in its next replica set have reported being in sync, provided
+that they form a quorum. The planner doesn't wait for an owner that has run out of memory, whose
+replica can't vote until it has been filled. A report counts only for slots whose current position
+its sender had seen. It is safe for the sender's ring to be newer than this node's, because
+`SettleSlots` carries the revision that this node has seen.
 
-Only one command is in flight at a time. The driver sends `RingCommandFinished` when it has ended. A new leader
-begins with an empty planner.
+Only one command is in flight at a time, and the driver sends `RingCommandFinished` when it
+completes. A new leader starts with a fresh planner.
 
-Source: the health score is that of Lifeguard (arXiv:1707.00788).
+Source: the health score comes from Lifeguard (arXiv:1707.00788).
 """
 
 from collections import deque
@@ -58,44 +60,44 @@ from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
 from microos.settings import RingSettings
 
 SETTLE_INTERVAL = 0.25
-"""Least time between two searches for slots to settle, and after a failed command [s]."""
+"""Minimum seconds between searches for slots to settle, and the delay after a failed command."""
 
 REPORTS_MAX = 4 * limits.RING_MEMBERS_MAX
-"""Limit of stored reports: those of members and former members, some with two boots."""
+"""The maximum number of stored reports, allowing for former members and for restarts."""
 
 REMOVAL_WINDOW = 60.0
-"""At most a minority is removed as dead within this time [s]."""
+"""The window, in seconds, within which at most a minority of members is removed as dead."""
 
 SCORE_MAX = 4
-"""A leader with this health score or a worse one removes no member."""
+"""A leader whose health score is this high or higher doesn't remove dead members."""
 
 PROBATION = Backoff(30.0, 16 * 60.0)
-"""How long a process must stay up after a crash before it owns keys."""
+"""How long a process must stay up after a crash before it may own keys."""
 
 REMOVALS = "removals"
-"""The reason of pauses by the planner. It resumes no others."""
+"""The pause reason that the planner uses. It never lifts a pause with a different reason."""
 
 
 class RingMemberView(msgspec.Struct, frozen=True):
-    """One node according to gossip."""
+    """What gossip reports about a node, as far as the ring is concerned."""
 
     node_id: NodeId
     boot: BootId
-    """0: unknown."""
+    """The boot ID, or 0 if it is unknown."""
     incarnation: Incarnation
     state: Literal["alive", "suspect", "dead", "left"]
     since: float
-    """When it entered this state, on the leader's clock [s]."""
+    """When the node entered this state, in seconds on the leader's clock."""
     participate: bool = True
-    """Whether it announces that it owns keys and is not leaving."""
+    """Whether the node advertises that it owns keys and isn't draining."""
     weight: int = 1
     zone: str = ""
     in_sync_epoch: int = 0
-    """The newest ring epoch in which all its copies were whole, as it announces."""
+    """The latest ring epoch in which the node has advertised that all its replicas are in sync."""
     crashes: int = 0
-    """How many dead nodes had its name or its address."""
+    """The number of dead nodes that had the same name or address."""
     entries_filled: int = 0
-    """How many entries it had pulled into new replicas when it last reported its progress."""
+    """The number of entries it had pulled into new replicas at its last progress report."""
     is_full: bool = False
     """Whether it lacks the memory to fill its replicas."""
 
@@ -105,39 +107,39 @@ class RingMemberTable(msgspec.Struct, frozen=True):
 
     members: tuple[RingMemberView, ...]
     score: int
-    """The leader's own health score; 0 is healthy."""
+    """The leader's own health score, where 0 is healthy."""
 
 
 class InSyncReport(msgspec.Struct, frozen=True, array_like=True):
-    """The slots of which one owner has whole copies. A newer report replaces it."""
+    """An owner's report of which of its replicas are in sync. It supersedes earlier reports."""
 
     owner: ReplicaOwner
     revision: Revision
-    """Revision of the ring that the owner had."""
+    """The owner's ring revision at the time of the report."""
     synced: bytes
-    """Bit set of the slots that it owns and whose copy may vote."""
+    """A bit set of the owned slots whose replica is eligible to vote."""
 
 
 class RingCommandFinished(msgspec.Struct, frozen=True):
-    """The last command has ended."""
+    """The command in flight has completed."""
 
     done: bool
-    """False: it was refused, or its outcome is unknown."""
+    """False if the command was rejected or its outcome is unknown."""
 
 
 PlannerInput = RingState | RingMemberTable | InSyncReport | RingCommandFinished
 
 
 class PlannerEffects(msgspec.Struct, frozen=True):
-    """The work for the driver."""
+    """What the planner's driver must do next."""
 
     command: RingCommand | None = None
-    """The command to submit. The next one follows only after `RingCommandFinished`."""
+    """The command to submit. No other follows until `RingCommandFinished` is received."""
     notes: tuple[PlannerDiagnostic, ...] = ()
 
 
 class RingPlanner:
-    """Makes the leader's decisions about the ring. Its state is lost with the leadership."""
+    """Makes the leader's decisions about the ring. Its state is discarded when leadership ends."""
 
     def __init__(self, settings: RingSettings) -> None:
         self._settings = settings
@@ -145,34 +147,33 @@ class RingPlanner:
         self._views: dict[NodeId, RingMemberView] = {}
         self._score = 0
         self._missing: dict[NodeId, float] = {}
-        """Members of the ring that gossip does not know, and since when."""
+        """Ring members that are unknown to gossip, and when each was first missed."""
         self._owners: dict[ReplicaOwner, None] = {}
-        """All present owners of any slot."""
+        """Every current or next owner of any slot."""
         self._reports: dict[ReplicaOwner, InSyncReport] = {}
         self._plan: tuple[tuple[RingMember, ...], tuple[ReplicaOwner, ...]] | None = None
-        """Members and gone owners to propose when the batch window ends."""
+        """The members and decommissioned owners to propose when the batch window closes."""
         self._plan_since = self._plan_changed = -inf
         self._epoch_at = -inf
-        """When this planner received the newest epoch."""
+        """When the planner received the latest epoch."""
         self._paused_at = -inf
         """When this planner learned that the ring is paused."""
         self._removing: tuple[NodeId, ...] = ()
-        """Dead members that the last proposal leaves out."""
+        """The dead members that the last proposal omitted."""
         self._removed: deque[float] = deque()
-        """When members were removed as dead."""
+        """The times at which members were recently removed as dead."""
         self._settle_at = -inf
-        """When the next search for slots to settle is allowed."""
+        """The earliest time for the next search for slots to settle."""
         self._retry_at = -inf
         self._in_flight = False
-        """Whether a command is in flight."""
         self._deadline = inf
         self._command: RingCommand | None = None
         self._notes: list[PlannerDiagnostic] = []
 
-    # The interface of every core: receive, wake, deadline, take.
+    # The core interface: receive, wake, deadline and take.
 
     def receive(self, message: PlannerInput, now: float) -> None:
-        """Process a message; `wake` acts on it."""
+        """Record a message. Decisions are deferred until `wake`."""
         match message:
             case RingState() if message is self._state:
                 pass
@@ -191,7 +192,7 @@ class RingPlanner:
         self._deadline = min(self._deadline, now)
 
     def wake(self, now: float) -> None:
-        """Decide what is due. Cost: O(members + joint slots) if something may be."""
+        """Choose the next command if the deadline has passed, in O(members + joint slots) time."""
         if now < self._deadline:
             return
         self._deadline = inf
@@ -205,11 +206,11 @@ class RingPlanner:
 
     @property
     def deadline(self) -> float:
-        """When `wake` is next needed [s]; inf: only after the next message."""
+        """When to call `wake` next, or infinity if nothing can happen before the next message."""
         return self._deadline
 
     def take(self) -> PlannerEffects:
-        """Return the command to submit and the notes."""
+        """Return and clear the pending command and diagnostic events."""
         effects = PlannerEffects(self._command, tuple(self._notes))
         self._command = None
         self._notes = []
@@ -242,7 +243,7 @@ class RingPlanner:
             self._reports[report.owner] = report
 
     def _is_useful(self, report: InSyncReport) -> bool:
-        """Return whether the sender is an owner, or may be one in a newer ring than this node's."""
+        """Return whether the sender is an owner, or could be one in a newer ring."""
         return report.owner in self._owners or report.revision > self._state.revision
 
     def _update_missing(self, now: float) -> None:
@@ -288,10 +289,10 @@ class RingPlanner:
         return ProposeRingEpoch(state.number + 1, *plan, digest(plan[0], REPLICAS))
 
     def _may_resume(self, dead: int, limit: int, now: float) -> bool:
-        """Return whether a pause by the planner is over."""
+        """Return whether the planner may lift a pause that it imposed."""
         if self._state.paused != REMOVALS or dead > limit:
             return False
-        # An earlier leader may have removed members until the pause.
+        # A previous leader may have been removing members right up to the pause.
         resume_at = self._paused_at + REMOVAL_WINDOW
         if dead and now < resume_at:
             self._wake_by(resume_at)
@@ -299,7 +300,7 @@ class RingPlanner:
         return True
 
     def _dead(self) -> dict[NodeId, float]:
-        """Return the dead members, and since when they are dead."""
+        """Return the dead members, each with the time at which it was found dead."""
         found: dict[NodeId, float] = {}
         for member in self._state.members:
             view = self._views.get(member.node_id)
@@ -312,7 +313,7 @@ class RingPlanner:
         return found
 
     def _due(self, dead: dict[NodeId, float], now: float) -> list[NodeId]:
-        """Return the dead members whose delay has passed."""
+        """Return the dead members whose replacement delay has elapsed."""
         if self._score >= SCORE_MAX:
             return []
         wait = self._settings.replace_after * (1 + self._score)
@@ -328,7 +329,7 @@ class RingPlanner:
         return max(1, (len(self._state.members) + len(self._removed) - 1) // 2)
 
     def _is_on_probation(self, view: RingMemberView, now: float) -> bool:
-        """Return whether a new process must stay up for longer before it owns keys."""
+        """Return whether a new process must stay up longer before it may own keys."""
         if not view.crashes or not self._state.number:
             return False
         until = view.since + PROBATION.delay(view.crashes - 1)
@@ -337,7 +338,7 @@ class RingPlanner:
         return now < until
 
     def _members(self, due: list[NodeId], now: float) -> tuple[RingMember, ...]:
-        """Return the members for the next epoch, sorted by node, without those in `due`."""
+        """Return the next epoch's members, sorted by node ID and excluding those in `due`."""
         members = {member.node_id: member for member in self._state.members}
         for node_id in due:
             del members[node_id]
@@ -374,9 +375,9 @@ class RingPlanner:
         return tuple(members[node_id] for node_id in sorted(members))
 
     def _departed(self, members: tuple[RingMember, ...]) -> tuple[ReplicaOwner, ...]:
-        """Return owners that are newly gone and that `members` do not replace.
+        """Return the owners to decommission because they left or restarted outside the ring.
 
-        They have left, or their node has restarted and does not take part.
+        Owners that a newer boot in `members` replaces are not included.
         """
         found = []
         boots = {member.node_id: member.boot for member in members}
@@ -390,7 +391,7 @@ class RingPlanner:
         return tuple(found)
 
     def _is_outdated(self, view: RingMemberView) -> bool:
-        """Return whether the ring knows a newer boot of this node than this node's gossip does."""
+        """Return whether gossip's view of a node is older than the boot recorded in the ring."""
         incarnation, boot = self._state.newest.get(view.node_id, (view.incarnation, view.boot))
         return view.boot != boot and view.incarnation < incarnation
 
@@ -433,7 +434,7 @@ class RingPlanner:
         return SettleSlots(slot_set(slots), state.revision, slot_set(lossy) if lossy else b"")
 
     def _is_live(self, owner: ReplicaOwner) -> bool:
-        """Return whether this owner may still answer, so that the slot must wait for it."""
+        """Return whether an owner may still respond, in which case its slots must wait for it."""
         view = self._views.get(owner.node_id)
         if owner in self._state.decommissioned or view is None:
             return False

@@ -1,14 +1,15 @@
-"""A plain write or delete: ask for the owners' clocks, choose a version, write once.
+"""Unconditional writes and deletes: fetch the owners' clocks, choose a version, write once.
 
-    no version: ask current owners ─▶ a quorum of clocks ─▶ version: write to all owners ─▶ W
+    query current owners ─▶ a quorum of clocks ─▶ choose version ─▶ write to all owners ─▶ W acks
 
-The clock of an owner is above every version that the owner has stored. So the new version is above
-those of all writes that were acknowledged before this one began. If an owner has a newer version
-when the write arrives, that version is from a concurrent write. Either order is correct then, so
-the answer counts as an acknowledgement.
+An owner's clock is ahead of every version it has stored, so the new version exceeds those of all
+writes acknowledged before this one started. If an owner has a newer version by the time the write
+arrives, it must come from a concurrent write. Either order is then valid, so the response counts as
+an acknowledgment.
 
-The version never changes once it has been sent. A client may have read the value and written again
-since. Under a higher version, this write would take effect a second time.
+The version never changes once it has been sent. Another client may have read the value and
+overwritten it in the meantime, and resending under a higher version would make this write take
+effect twice.
 
 Source: Lynch and Shvartsman, "Robust Emulation of Shared Memory" (FTCS 1997), with one clock per
 owner instead of one version per key.
@@ -31,16 +32,16 @@ from microos.ring.ring import ReplicaOwner
 
 
 class PutOperation(RingOperation, eq=False, kw_only=True):
-    """A plain write of an entry, a tombstone included."""
+    """An unconditional write of a value or a tombstone."""
 
     entry: bytes
-    """Given in wire format; its time to live begins now. An entry without a version gets one."""
+    """The entry in wire format, with a TTL that starts now. It gets a version if it has none."""
     was_sent: bool = False
-    """Whether an owner may have stored it, in this try or an earlier one."""
+    """Whether an owner may have stored the entry, in this attempt or an earlier one."""
     acks: int = 0
     _full: bool = False
     _is_late: bool = False
-    """Whether an owner has refused it because the key may have been deleted since."""
+    """Whether an owner rejected the entry because the key may have been deleted since."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -55,11 +56,11 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         super().begin(now)
 
     def _is_in_flight(self) -> bool:
-        """Return whether another node has been sent the write and has not answered."""
+        """Return whether the write has been sent to another node that hasn't responded yet."""
         return self._has_version and any(owner != self.context.me for owner in self._outstanding)
 
     def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
-        # An owner stores the entry even if the slot has changed, but its answer does not count.
+        # An owner stores the entry even if the slot has changed, although its vote doesn't count.
         rejection = response.code & (
             ReplicaCode.FULL | ReplicaCode.WRONG_BOOT | ReplicaCode.TOO_OLD
         )
@@ -69,8 +70,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     def _begin(self, now: float) -> None:
         self.acks = 0
         replica_sets = self.context.ring.replica_sets[self.slot]
-        # The clocks of a quorum of current owners are enough, even in a joint slot: every
-        # acknowledged write is at such a quorum.
+        # Even in a joint slot, the clocks of a quorum of current owners suffice, because every
+        # acknowledged write has reached such a quorum.
         up = self._start_votes(replica_sets if self._has_version else replica_sets[:1])
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
@@ -101,9 +102,9 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
                 self._fail(now)
 
     def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
-        """Count the clock of one owner. Choose the version when a quorum of clocks is known."""
+        """Count one owner's clock, and choose the version once a quorum has responded."""
         if response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND) and not self.consistency_one:
-            self._schedule_retry(owner, now)  # Its copy may lack acknowledged writes.
+            self._schedule_retry(owner, now)  # Its replica may lack acknowledged writes.
             return
         self.votes.add(owner)
         if self.consistency_one or self.votes.done:
@@ -117,7 +118,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _is_possible(self) -> bool:
         is_open = bool(self._outstanding or self._to_retry)
-        # If all owners are full, nothing was written. So their answers are worth waiting for.
+        # Wait for all responses, because if every owner is full, we know that nothing was written.
         return is_open if self.consistency_one else self.votes.possible or (self._full and is_open)
 
     def _fail(self, now: float) -> None:

@@ -1,16 +1,16 @@
-"""Counts the votes of one operation against the quorums of its slot.
+"""Quorum counting for an operation on one slot.
 
-While a slot is joint, an operation needs a quorum of its current owners *and* a quorum of its next
-owners. One answer counts in every row that contains its owner. So if only one owner changes, two
-answers can still be enough:
+While a slot is joint, an operation needs a quorum of both its current and its next replica set. A
+response counts in every set that contains its sender, so two responses can still suffice when only
+one owner is changing:
 
-    current  a b c      a and b answered: 2 of 3, and 2 of 3
+    current  a b c      a and b responded: 2 of 3, and 2 of 3
     next     a b d
 
-Any two quorums of a row have a common owner. So have a quorum and any `sources_needed` owners.
+Any two quorums of a replica set intersect, and so do any quorum and any `sources_needed` owners.
 
-Source: Gifford, "Weighted Voting for Replicated Data" (SOSP 1979). Joint quorums: Ongaro's
-dissertation, §4.3.
+Source: Gifford, "Weighted Voting for Replicated Data" (SOSP 1979). For joint quorums, see §4.3 of
+Ongaro's dissertation.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from microos.ring.ring import ReplicaOwner, ReplicaSets, distinct_owners
 
 
 def quorum_size(count: int) -> int:
-    """Return how many of `count` owners are a quorum, for reads and for writes."""
+    """Return the read and write quorum size for `count` owners."""
     return count // 2 + 1
 
 
 def sources_needed(count: int) -> int:
-    """Return how many of `count` owners are enough to have one in common with every quorum."""
+    """Return how many of `count` owners are needed to intersect every quorum."""
     return count - quorum_size(count) + 1
 
 
 class QuorumTracker:
-    """The votes of one operation on one slot. Cost with two votes: 1.4 µs, joint 3 µs."""
+    """Tallies one operation's votes. Counting two takes about 1.4 µs, or 3 µs in a joint slot."""
 
     __slots__ = ("_masks", "_needed", "_no", "_yes", "owners")
 
     def __init__(self, replica_sets: ReplicaSets) -> None:
-        """Begin without votes.
+        """Start an empty tally.
 
         Args:
-            chain: The rows of the slot. If there are none, no quorum is possible.
+            replica_sets: The slot's replica sets. If there are none, a quorum is impossible.
         """
-        # Hot path: each vote is a bit, in the order of `owners`. Each row has a mask of its owners.
+        # For speed, votes are bits in the order of `owners`, and each replica set is a bit mask.
         owners = self.owners = distinct_owners(replica_sets)
         """The owners whose votes count, current owners first."""
         if len(replica_sets) == 1:
@@ -53,13 +53,13 @@ class QuorumTracker:
         self._no = [0] * len(replica_sets)
 
     def add(self, owner: ReplicaOwner, *, synced: bool = True) -> None:
-        """Count the answer of one owner, once. Ignore nodes that are not owners.
+        """Count an owner's response. Duplicates and responses from non-owners are ignored.
 
         Args:
-            owner: The owner that answered.
-            synced: Whether its copy may vote. Otherwise the answer to a read counts only in the
-                next row. That is safe, because a quorum of the current row is required as well.
-                Acknowledged writes always count.
+            owner: The owner that responded.
+            synced: Whether its replica may vote. If not, its response to a read counts only in the
+                next replica set, which is safe because a quorum of the current set is required too.
+                Write acknowledgments always count.
         """
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)
@@ -70,7 +70,7 @@ class QuorumTracker:
                     self._no[index] |= bit
 
     def failed(self, owner: ReplicaOwner) -> None:
-        """Record that an owner will not answer."""
+        """Record that an owner won't respond."""
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)
             for index in range(len(self._masks)):
@@ -78,7 +78,7 @@ class QuorumTracker:
 
     @property
     def done(self) -> bool:
-        """Whether every row has its quorum."""
+        """Whether every replica set has reached a quorum."""
         masks, yes, need = self._masks, self._yes, self._needed
         if len(masks) == 1:
             return yes[0].bit_count() >= need[0]
@@ -89,7 +89,7 @@ class QuorumTracker:
 
     @property
     def possible(self) -> bool:
-        """Whether every row has its quorum or can still get it."""
+        """Whether every replica set has reached a quorum or still can."""
         masks, yes, no, need = self._masks, self._yes, self._no, self._needed
         if len(masks) == 1:
             return (masks[0] & (yes[0] | ~no[0])).bit_count() >= need[0]

@@ -1,14 +1,15 @@
 """Deliver a conditional write to its key's coordinator exactly once, even if a link is broken.
 
-    Relay ──────────────── Do ────────────────▶ Deduplicator ─▶ ConditionalWrite
-      └──── Forward ─▶ Forwarding ──── Do ──────────▲
-    origin            another owner             coordinator
+    RelayOperation ──────────── request ──────────▶ deduplicator ─▶ ConditionalWrite
+      └── forward ─▶ ForwardOperation ── request ────────▲
+    origin           another owner                  coordinator
 
-If the coordinator is silent although gossip reports it alive, the origin also sends the request
-through another owner. It doesn't choose a different coordinator, because two coordinators would
-preempt each other's ballots and leave the outcomes of contended writes unknown.
+If the coordinator doesn't respond although gossip reports it alive, the origin also sends the
+request through another owner. It doesn't choose a different coordinator, because two coordinators
+would preempt each other's ballots and leave the outcomes of contended writes unknown.
 
 Invariants:
+
 - A write that may have reached one coordinator process is never sent to another.
 - A coordinator executes each write at most once, however many duplicates arrive and however late.
 
@@ -47,14 +48,15 @@ RETRY_DELAY = 0.1
 """Seconds before the next attempt, after every route to the coordinator has failed."""
 
 FORWARD_AFTER = 0.25
-"""Seconds of silence from a coordinator before another route is tried. On slow networks, the hedge
-delay of reads extends it."""
+"""Seconds without a response from the coordinator before another route is tried. On slow networks,
+the hedge delay for reads extends it.
+"""
 
 FORWARDERS = 2
-"""Owners that may forward one request. One suffices unless it fails at the same time."""
+"""The maximum number of forwarders per attempt. The second is a spare in case the first fails."""
 
 DUPLICATES_MAX = 16
-"""Duplicates that may wait for one running operation."""
+"""The maximum number of duplicates that may wait for one running operation."""
 
 
 class CoordinatorLinks:
@@ -67,7 +69,7 @@ class CoordinatorLinks:
         """For each coordinator whose link seems broken, the owner that last reached it."""
 
     def retain(self, nodes: Container[NodeId]) -> None:
-        """Forget all other nodes."""
+        """Discard the state for all nodes not in `nodes`."""
         self.responded_at = {
             node_id: at for node_id, at in self.responded_at.items() if node_id in nodes
         }
@@ -80,7 +82,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
     """Sends a conditional write, or the read that begins an update, to its coordinator."""
 
     entry: bytes | None
-    """The entry to write, given in wire format. None: only read."""
+    """The entry to write, passed in wire format, or None to only read."""
     condition: Version
     is_update: bool
     links: CoordinatorLinks
@@ -98,7 +100,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self.entry = self._from_wire(self.entry)
 
     def _begin(self, now: float) -> None:
-        """Ask the first owner that is up, or the one that may already have the write."""
+        """Send to the first live owner, or stick with the one that may already have the write."""
         context = self.context
         owners = [self._coordinator] if self._sent else context.ring.current(self.slot)
         coordinator = next((o for o in owners if o is not None and context.is_up(o)), None)
@@ -213,7 +215,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
 
 
 class ForwardOperation(RingOperation, eq=False, kw_only=True):
-    """Passes another node's request to the coordinator, once. Its result is the `CoordinateResponse` to return."""
+    """Forwards another node's request to the coordinator once, and returns its response."""
 
     coordinator: ReplicaOwner
     request: CoordinateRequest
@@ -248,13 +250,13 @@ class CoordinatorDeduplicator:
         self._waiting: dict[RequestId, list[int]] = {}
         """For each running request, the handles of its duplicates."""
         self._running: dict[int, tuple[RequestId, bool]] = {}
-        """By operation number: the request, and whether it writes."""
+        """For each operation number, the request ID and whether the request is a write."""
         self._outcomes: OrderedDict[RequestId, object] = OrderedDict()
         self._watermarks: OrderedDict[tuple[NodeId, int], int] = OrderedDict()
         """For each origin process, the highest number among its evicted outcomes."""
 
     def join(self, request: CoordinateRequest, handle: int) -> bool:
-        """Let a duplicate wait for the running original, and return whether it does."""
+        """Attach a duplicate to its running original, and return whether that succeeded."""
         handles = None if request.id is None else self._waiting.get(request.id)
         if handles is None or len(handles) >= DUPLICATES_MAX:
             return False
@@ -275,7 +277,7 @@ class CoordinatorDeduplicator:
         return None
 
     def begin(self, request: CoordinateRequest, number: int) -> None:
-        """Record that an operation executes a new request."""
+        """Record that an operation has started executing a new request."""
         if request.id is not None:
             self._waiting[request.id] = []
             self._running[number] = request.id, request.entry is not None
@@ -296,7 +298,7 @@ class CoordinatorDeduplicator:
 
 
 def coordinator_overloaded_error() -> OverloadedError:
-    """Return the error of a coordinator that has no room for another request."""
+    """Return the error for a coordinator that has no capacity for another request."""
     return OverloadedError(
         f"the key's coordinator already has {limits.KV_RELAYED_MAX} conditional writes of other "
         "nodes in progress; nothing was changed, so try again later"

@@ -1,25 +1,25 @@
-"""The copies of one owner: their entries, whether they may vote, and the ballots promised.
+"""An owner's replicas: their entries, their eligibility to vote, and their Paxos promises.
 
-A copy is *whole* once it has been filled from enough other copies.
+A replica is *in sync* once it has been filled from enough other replicas.
 
-| a copy of a slot | meaning | votes |
+| replica state | meaning | votes in |
 |---|---|---|
-| synced | this node is a current owner, and the copy is whole | in current and in next |
-| ready | this node is a next owner, and the copy is whole at this position | in next |
-| neither | the copy is being filled | in next |
+| synced | this node is a current owner and is in sync | both replica sets |
+| ready | this node is a next owner and is in sync at this position | the next replica set |
+| neither | the replica is being filled | the next replica set |
 
-Ready copies are reported to the leader, which then settles the slot.
+Ready replicas are reported to the leader, which then settles the slot.
 
-An owner always stores a plain write that is newer, even if the writer has another ring. Its answer
-says whether the slot has changed since. If so, the writer repeats the write on the new ring.
+An owner always stores a newer unconditional write, even if the writer's ring differs from its own.
+The response says whether the slot has changed, in which case the writer retries on the new ring.
 
-An owner refuses a conditional write if it has promised a newer ballot, or if the slot has changed.
-With versions as ballots, this is Paxos per key without a leader (Rystsov, "CASPaxos: Replicated
+An owner rejects a conditional write if it has promised a newer ballot or if the slot has changed.
+With versions as ballots, this amounts to leaderless per-key Paxos (Rystsov, "CASPaxos: Replicated
 State Machines without logs", arXiv:1802.07000).
 
-A value that is not above the slot's floor (`store.py`) is refused if its key has no entry. It may
-be older than a delete whose tombstone has been purged. Entries pulled from a whole copy are exempt:
-all owners had the tombstone before any of them purged it.
+A value at or below the slot's GC watermark (`store.py`) is rejected if its key has no entry,
+because it may predate a delete whose tombstone has been purged. Entries pulled from an in-sync
+replica are exempt, since every owner had the tombstone before any of them purged it.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ from microos.ring.version_clock import VersionClock
 
 
 class Replica:
-    """The copies of one node."""
+    """All the replicas that one node holds."""
 
     def __init__(self, me: ReplicaOwner, store: EntryStore, stamps: VersionClock) -> None:
         self.me = me
@@ -79,20 +79,19 @@ class Replica:
         self.stamps = stamps
         self.ring = Ring()
         self.synced: dict[int, None] = {}
-        """Slots in which this copy votes as that of a current owner."""
+        """Slots for which this node votes as a current owner."""
         self._current_count = 0
-        """How many slots have this node as a current owner."""
+        """The number of slots that have this node as a current owner."""
         self.ready: dict[int, None] = {}
-        """Joint slots whose copy is whole for the next row, at their present position."""
+        """Joint slots for which this node is an in-sync next owner at their current position."""
         self._promises: dict[tuple[int, bytes], bytes] = {}
         self._promise_watermark = NO_VERSION
-        """Ballots up to this one are refused. It is the highest promise that was dropped to save
-        memory."""
+        """The highest promise that was evicted to save memory. Ballots up to it are rejected."""
 
-    # Changes of the ring.
+    # Ring changes.
 
     def change_ring(self, ring: Ring) -> list[int]:
-        """Change to a newer ring; return the slots that have changed."""
+        """Switch to a newer ring and return the slots that changed."""
         before = self.ring
         if ring.revision <= before.revision:
             return []
@@ -105,7 +104,7 @@ class Replica:
         for slot in changed:
             self.ready.pop(slot, None)
         if changed and self._promises:
-            # Requests based on an earlier position are refused anyway.
+            # Requests based on an earlier position are rejected anyway.
             changed_slots = dict.fromkeys(changed)
             self._promises = {
                 key: ballot for key, ballot in self._promises.items() if key[0] not in changed_slots
@@ -115,16 +114,16 @@ class Replica:
         return changed
 
     def _still_votes(self, ring: Ring, slot: int) -> bool:
-        """Return whether this copy of a changed slot is whole as that of a current owner.
+        """Return whether this node is an in-sync current owner of a changed slot.
 
-        Within one ring epoch, an owner cannot leave a row and come back. Over several epochs it may
-        have missed acknowledged writes, even if the row looks the same.
+        An owner can't leave a replica set and return within one ring epoch. Across several epochs
+        it may have missed acknowledged writes, even if the replica set looks the same.
         """
         old, current = self.ring.replica_sets[slot], ring.current(slot)
         if self.me not in current:
             return False
         if ring.number == 1:
-            return True  # The first ring epoch: there were no writes before it.
+            return True  # No writes can precede the first ring epoch.
         if not old or ring.number > self.ring.number + 1:
             return False
         if current == old[0]:
@@ -132,14 +131,14 @@ class Replica:
         return current == old[-1] and slot in self.ready
 
     def is_in_sync(self, slot: int) -> bool:
-        """Return whether this copy needs no more entries from other owners."""
+        """Return whether the replica has everything it needs from the other owners."""
         replica_sets = self.ring.replica_sets[slot]
         if len(replica_sets) == 2 and self.me in replica_sets[1]:
             return slot in self.ready
         return slot in self.synced
 
     def mark_in_sync(self, slot: int) -> None:
-        """Mark this copy as whole at the slot's present position."""
+        """Mark the replica as in sync at the slot's current position."""
         replica_sets = self.ring.replica_sets[slot]
         if len(replica_sets) == 2 and self.me in replica_sets[1]:
             self.ready[slot] = None
@@ -149,10 +148,10 @@ class Replica:
     # Requests.
 
     def serve(self, request: AnyRingRequest, now: float) -> AnyRingResponse:
-        """Answer one request. It never waits; the cost is that of the store.
+        """Respond to a request synchronously.
 
         Args:
-            now: On this core's clock [s].
+            now: The core's clock, in seconds.
         """
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
@@ -199,17 +198,17 @@ class Replica:
         return ReplicaResponse(code, self.ring.revision, self.stamps.peek(now), entry, promised)
 
     def _code(self, slot: int, revision: int) -> int:
-        """Return which of sender and receiver has the older ring, if that matters for the slot."""
+        """Return a code that says whose ring is outdated, if that matters for this slot."""
         ring = self.ring
         if ring.positions[slot] > revision:
             return ReplicaCode.NEWER_SLOT
         return ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
 
     def code_to_purge(self, slot: int, revision: int) -> int:
-        """Return `ReplicaCode.OK` if tombstones of the slot may be purged, otherwise why not.
+        """Return `ReplicaCode.OK` if the slot's tombstones may be purged, or else the reason.
 
-        They must stay while a copy is being moved or filled. A new owner learns the floor when its
-        copy is filled, and the floor must not rise after that.
+        Tombstones must be kept while a replica is being moved or filled, because a new owner learns
+        the GC watermark during its fill and it must not rise afterward.
         """
         code = self._code(slot, revision)
         return code if slot in self.synced else code | ReplicaCode.UNSYNCED
@@ -289,17 +288,18 @@ class Replica:
         is_pulled: bool = False,
         is_fill: bool = False,
     ) -> tuple[int, bytes | None, bytes] | None:
-        """Store a received entry if it is newer.
+        """Store a received entry if it is newer than the local one.
 
         Args:
-            honors_promise: Whether to refuse a conditional entry below a promised ballot.
-            is_pulled: Whether it was pulled from another copy. `slot_transfer.py` has then checked
-                that it is not too old.
-            is_fill: Whether this replica needs it to become whole, so that it may use the headroom.
+            honors_promise: Whether to reject a conditional entry below a promised ballot.
+            is_pulled: Whether the entry was pulled from another replica, in which case
+                `slot_transfer.py` has already checked it against the GC watermark.
+            is_fill: Whether the replica needs the entry to get into sync, which allows it to use
+                the memory headroom.
 
         Returns:
-            None if it is stored, or was already. Otherwise code, head of the newer entry, and
-            promised ballot.
+            None if the entry is now stored, or a tuple of the rejection code, the newer entry's
+            header and the promised ballot.
         """
         now_ms = int(now * 1000.0)
         stored = self.store.get(slot, name, now_ms)
@@ -322,7 +322,7 @@ class Replica:
         return None
 
     def is_too_old(self, slot: int, entry: bytes) -> bool:
-        """Return whether an entry may have been deleted, if its key has no entry here."""
+        """Return whether an entry may predate a purged delete, given that its key is absent."""
         return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)
 
     # Conditional writes.
@@ -359,7 +359,7 @@ class Replica:
             return self._respond(ReplicaCode.FULL, now)
         if rejection is not None and rejection[0] == ReplicaCode.TOO_OLD:
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
-        # A newer plain write counts as later and hides this one, so this one is accepted as well.
+        # A newer unconditional write is ordered after this one and hides it, so accept anyway.
         if promised == ballot:
             self._promises.pop((slot, name), None)
         return self._respond(ReplicaCode.OK, now)
@@ -423,7 +423,7 @@ class Replica:
         return FetchKeysResponse(0, self.ring.revision, self.stamps.peek(now), tuple(found))
 
     def _keep(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
-        """Store tombstones that every owner must have before they are purged."""
+        """Store tombstones, which every owner must have before they can be purged."""
         code = self.code_to_purge(request.slot, request.revision)
         for name, entry in request.entries:
             rejection = self.write_entry(request.slot, name, entry, now, honors_promise=True)
@@ -432,7 +432,7 @@ class Replica:
         return self._respond(code, now)
 
     def check(self) -> None:
-        """Assert the invariants. Cost: O(entries)."""
+        """Assert all invariants, in O(entries) time."""
         self.store.check()
         mine = self.ring.slots_of(self.me)
         assert self._current_count == sum(

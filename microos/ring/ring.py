@@ -1,18 +1,19 @@
-"""The ring as one node sees it: each key belongs to a slot, and each slot has owners.
+"""A node's snapshot of the ring, which maps keys to slots and slots to replica owners.
 
-    key ──xxh3, seed of its bucket──▶ slot 0..1023 ──▶ chain of one row or of two
+    key ──xxh3, seeded by its bucket──▶ slot 0..1023 ──▶ one or two replica sets
 
              current          next                 position
     slot 0   a b c            ·        settled     revision of the command that last
     slot 1   a b c            a b d    joint       changed this slot
     slot 2   ·                ·        before the first ring epoch
 
-A row lists the owners of a slot, best first. An owner is a *boot* of a node: a restarted process
-has lost its memory, so it is a new owner. While a slot is joint, an operation needs a quorum in
-each row of its chain (`quorum.py`).
+A replica set lists a slot's owners in order of preference. An owner is one *boot* of a node: a
+restarted process has lost its in-memory data, so it counts as a new owner. While a slot is moving
+it is *joint*, and operations need a quorum in both its current and its next replica set
+(`quorum.py`).
 
-`Ring` is an immutable snapshot, replaced as a whole. `epochs.py` contains the replicated state
-behind it and the commands that change it.
+`Ring` is immutable and is replaced on every change. The replicated state behind it, and the
+commands that change it, are in `epochs.py`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -24,14 +25,14 @@ from microos._base.hashing import xxh3
 from microos._base.types import BootId, Incarnation, NodeId, Revision
 
 SLOTS = limits.RING_SLOTS
-"""The number of slots. It never changes during the life of a cluster."""
+"""The number of slots, which is fixed for the lifetime of a cluster."""
 
 SLOT_SET_BYTES = SLOTS // 8
-"""Size of a bit set with one bit for each slot."""
+"""The size of a bit set with one bit per slot."""
 
 
 class ReplicaOwner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """One process that keeps copies: a node and its boot."""
+    """A process that holds replicas, identified by its node ID and boot ID."""
 
     node_id: NodeId
     boot: BootId
@@ -41,19 +42,18 @@ class ReplicaOwner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=
 
 
 class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One node that takes part in a ring epoch."""
+    """A node that participates in a ring epoch."""
 
     node_id: NodeId
     boot: BootId
     weight: int = 1
-    """Its share of the copies, relative to other members. 1..`limits.RING_WEIGHT_MAX`."""
+    """The member's relative share of the replicas, from 1 to `limits.RING_WEIGHT_MAX`."""
     zone: str = ""
-    """Failure domain. The copies of a slot are spread over zones."""
+    """The failure domain. A slot's replicas are spread across zones."""
     incarnation: Incarnation = Incarnation(0)
-    """A gossip incarnation of this boot. Of two boots of a node, the newer one has the higher
-    incarnation."""
+    """A gossip incarnation of this boot, used to tell which of two boots is newer."""
     region: str = ""
-    """The region that the zone names. Empty if it names none."""
+    """The region part of the zone name, or an empty string if it has none."""
 
     @property
     def owner(self) -> ReplicaOwner:
@@ -61,30 +61,32 @@ class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 ReplicaSet = tuple[ReplicaOwner, ...]
-"""The owners of a slot, best first, each once."""
+"""A slot's distinct owners, in order of preference."""
 
 ReplicaSets = tuple[ReplicaSet, ...]
-"""The current row and, while the slot is joint, the next row. Empty before the first ring epoch."""
+"""A slot's current replica set, followed by its next one while it is joint. Empty before the first
+ring epoch.
+"""
 
 
-# Keys to slots.
+# Hashing keys to slots.
 
 
 def seed_of(bucket: str) -> int:
-    """Return the seed for hashing a bucket's keys. Compute it once for each bucket handle."""
+    """Return the hash seed for a bucket's keys. Compute it once per bucket handle."""
     return xxh3(bucket.encode())
 
 
 def slot_of(seed: int, key: bytes) -> int:
-    """Return the slot of a stored key. Cost: 0.1 µs."""
+    """Return the slot that a key hashes to. Takes about 0.1 µs."""
     return xxh3(key, seed) & SLOTS - 1
 
 
-# Sets of slots: slot s is bit s % 8 of byte s // 8.
+# Slot bit sets, in which slot s is bit s % 8 of byte s // 8.
 
 
 def slot_set(slots: Iterable[int]) -> bytes:
-    """Return the slots as a bit set."""
+    """Encode slots as a bit set."""
     bits = 0
     for slot in slots:
         bits |= 1 << slot
@@ -92,7 +94,7 @@ def slot_set(slots: Iterable[int]) -> bytes:
 
 
 def slots_in(found: bytes) -> Iterator[int]:
-    """Yield the slots of a bit set in ascending order."""
+    """Yield the slots in a bit set, in ascending order."""
     bits = int.from_bytes(found, "little")
     while bits:
         low = bits & -bits
@@ -104,53 +106,50 @@ def slots_in(found: bytes) -> Iterator[int]:
 
 
 class Ring(msgspec.Struct, frozen=True):
-    """The ring at one revision, created by `RingState.ring`. All lookups are O(1)."""
+    """The ring at one revision, as built by `RingState.ring`. All lookups are O(1)."""
 
     revision: Revision = Revision(0)
-    """Revision of the last ring command that changed something; 0: none has."""
+    """The revision of the last effective ring command, or 0 if there hasn't been one."""
     number: int = 0
-    """The newest ring epoch; 0 before the first."""
+    """The latest ring epoch, or 0 before the first."""
     members: tuple[RingMember, ...] = ()
-    """The members of the newest ring epoch, sorted by node."""
+    """The members of the latest ring epoch, sorted by node ID."""
     replica_sets: tuple[ReplicaSets, ...] = ((),) * SLOTS
     all_owners: tuple[ReplicaSet, ...] = ((),) * SLOTS
-    """The owners in both rows of each slot, each once, current owners first."""
+    """The distinct owners in each slot's replica sets, current owners first."""
     positions: tuple[Revision, ...] = (Revision(0),) * SLOTS
-    """For each slot, the revision of the command that last changed it; 0: none has."""
+    """For each slot, the revision of the command that last changed it, or 0 if none has."""
     decommissioned: Mapping[ReplicaOwner, object] = msgspec.field(default_factory=dict)
-    """Owners in some chain that are proven dead, with the proof."""
+    """Owners that are permanently dead but still appear in a replica set, with the reason."""
     holdings: Mapping[ReplicaOwner, tuple[int, ...]] = msgspec.field(default_factory=dict)
-    """The slots of each owner, ascending."""
+    """Each owner's slots, in ascending order."""
     paused: str = ""
-    """Why no changes are proposed at present; empty if the ring is not paused."""
+    """The reason why ring changes are paused, or an empty string if they aren't."""
 
     def current(self, slot: int) -> ReplicaSet:
-        """Return the current owners; empty before the first ring epoch."""
+        """Return the current replica set, which is empty before the first ring epoch."""
         replica_sets = self.replica_sets[slot]
         return replica_sets[0] if replica_sets else ()
 
     def next(self, slot: int) -> ReplicaSet:
-        """Return the next owners; empty while the slot is settled."""
+        """Return the next replica set, which is empty unless the slot is joint."""
         replica_sets = self.replica_sets[slot]
         return replica_sets[1] if len(replica_sets) == 2 else ()
 
     def slots_of(self, owner: ReplicaOwner) -> tuple[int, ...]:
-        """Return the slots whose chain contains this owner, ascending."""
+        """Return the slots that have this owner in either replica set, in ascending order."""
         return self.holdings.get(owner, ())
 
     def under_replicated(self, in_sync: Mapping[ReplicaOwner, int]) -> int:
-        """Return how many slots may lack a whole copy on a living owner.
+        """Return the number of slots that may be missing an in-sync replica on a live owner.
 
-        An owner counts only if it has reported whole copies in the newest ring epoch. A node that
-        died before that epoch cannot have done so. So the result is right even before its death is
-        detected.
+        An owner counts only if it has reported being in sync in the latest ring epoch. A node that
+        died before that epoch can't have done so, which makes the result correct even before the
+        failure is detected. Takes about 0.05 ms.
 
         Args:
-            whole: For each living process, the newest ring epoch in which all its copies were
-                whole.
-
-        Cost:
-            0.05 ms.
+            in_sync: For each live process, the latest ring epoch in which all of its replicas were
+                in sync.
         """
         if not self.number:
             return SLOTS
@@ -163,7 +162,7 @@ class Ring(msgspec.Struct, frozen=True):
         return len(lacking)
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(slots)."""
+        """Assert all invariants, in O(slots) time."""
         assert len(self.replica_sets) == len(self.all_owners) == len(self.positions) == SLOTS
         holdings: dict[ReplicaOwner, list[int]] = {}
         for slot, replica_sets in enumerate(self.replica_sets):
@@ -184,7 +183,7 @@ class Ring(msgspec.Struct, frozen=True):
 
 
 def distinct_owners(replica_sets: Sequence[ReplicaSet]) -> ReplicaSet:
-    """Return the owners of all rows, each once, in order of appearance."""
+    """Return the union of some replica sets, in order of first appearance."""
     if len(replica_sets) == 1:
         return replica_sets[0]
     return tuple(dict.fromkeys(owner for replica_set in replica_sets for owner in replica_set))

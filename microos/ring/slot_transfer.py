@@ -1,10 +1,10 @@
-"""Transfer of one slot between owners, page by page: pull its entries, or hand them over.
+"""Paginated transfer of one slot between owners, either as a pull or as a handover.
 
-    List ─▶ names and versions of a page ─▶ Fetch the entries newer there ─▶ … ─▶ next page
-                                         └─▶ or write to the owners those newer here, then drop
+    list ─▶ a page of names and versions ─▶ fetch the entries that are newer there ─▶ next page
+                                        └─▶ or push those that are newer here, then drop the slot
 
-Concurrent writes are safe. Either the writer learns that the slot has changed and repeats the write
-on the new ring, or a later comparison finds the difference.
+Concurrent writes are safe: either the writer learns that the slot has changed and retries on the
+new ring, or a later comparison finds the difference.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from microos.ring.ring import ReplicaOwner
 
 
 class RingResponseHandler(Protocol):
-    """Receives the answers to its requests."""
+    """Receives the responses to background requests."""
 
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
-        """Process an answer; None: there will be none."""
+        """Handle a response, or None if the request failed."""
 
 
 class AntiEntropyContext(Protocol):
@@ -49,16 +49,16 @@ class AntiEntropyContext(Protocol):
     def send_background_request(
         self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
     ) -> None:
-        """Send a request; its answer goes to `requester.answered`, once."""
+        """Send a request, later calling `requester.on_response` exactly once."""
 
     def is_up(self, owner: ReplicaOwner) -> bool: ...
     def stamp(self) -> int: ...
 
     def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
-        """Write an entry to the owners under its version, then call `transfer.entry_written`."""
+        """Write an entry to the owners with its version, then call `transfer.entry_written`."""
 
     def resolve(self, slot: int, name: bytes) -> None:
-        """Let a conditional operation decide which entry of the key is valid."""
+        """Run a Paxos round to decide which of a key's entries is valid."""
 
 
 class SlotTransferContext(Protocol):
@@ -83,24 +83,24 @@ class SlotTransferContext(Protocol):
 
 
 class SlotTransfer:
-    """Pages through the names of a slot at another owner."""
+    """Pages through another owner's listing of a slot."""
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         self.anti_entropy = anti_entropy
         self.slot = slot
         self.owner = owner
         self._after = b""
-        """The last name of the page before."""
+        """The last name of the previous page."""
 
     def _may_continue(self, listing: ListSlotResponse) -> bool:
-        """Return whether another page follows.
+        """Return whether there is another page to request.
 
-        A page without new names is the last, because the next one would be the same.
+        A page that makes no progress ends the listing, because the next one would be identical.
         """
         return not listing.last and bool(listing.names) and listing.names[-1][0] > self._after
 
     def list_names(self) -> None:
-        """Request the next page, at the beginning the first."""
+        """Request the next page of names."""
         replica = self.anti_entropy.replica
         digest = replica.store.digest(self.slot)
         self._send_to(ListSlotRequest, self.slot, digest, self._after)
@@ -117,7 +117,7 @@ class SlotTransfer:
 
 
 class SlotPull(SlotTransfer):
-    """Pulls the entries that are newer at the other owner."""
+    """Pulls the entries for which another owner has a newer version."""
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         super().__init__(anti_entropy, slot, owner)
@@ -127,10 +127,11 @@ class SlotPull(SlotTransfer):
         """Whether an entry didn't fit, in which case the source must not count as merged."""
         self._listing: ListSlotResponse | None = None
         self._first: ListSlotResponse | None = None
-        """The first page. It contains the ring revision of the source at the start."""
+        """The first page, which records the source's ring revision at the start."""
         self._gc_watermark = b""
-        """The slot's floor after the first page. If it has risen since, the source's entries may be
-        older than a tombstone that has been purged here."""
+        """The slot's GC watermark after the first page. If it has risen since, the source's entries
+        may predate a tombstone that has been purged locally.
+        """
 
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
@@ -182,8 +183,8 @@ class SlotPull(SlotTransfer):
         self, response: FetchKeysResponse, listing: ListSlotResponse, now: float
     ) -> None:
         replica = self.anti_entropy.replica
-        # In a settled slot, an entry without a quorum must not reach one by anti-entropy. In a
-        # joint slot, the current row decides.
+        # In a settled slot, anti-entropy must not carry an undecided entry to a quorum. In a joint
+        # slot, the current replica set decides.
         honors_promise = (
             len(replica.ring.replica_sets[self.slot]) == 1 and self.slot in replica.synced
         )
@@ -216,7 +217,7 @@ class SlotPull(SlotTransfer):
             self._to_fetch.clear()  # The source no longer has them.
 
     def _may_be_deleted(self, name: bytes, entry: bytes, now: float) -> bool:
-        """Return whether to skip an entry, because its key may have been deleted since."""
+        """Return whether to skip an entry because its key may have been deleted since."""
         replica, slot = self.anti_entropy.replica, self.slot
         return (
             replica.is_too_old(slot, entry)
@@ -228,7 +229,7 @@ class SlotPull(SlotTransfer):
         return self.anti_entropy.replica.store.gc_watermark(self.slot) == self._gc_watermark
 
     def _continue(self, now: float) -> None:
-        """Fetch the entries wanted from this page, then list the next page, or end."""
+        """Fetch this page's remaining entries, or else list the next page, or else finish."""
         listing = self._listing
         assert listing is not None
         if self._to_fetch:
@@ -240,7 +241,7 @@ class SlotPull(SlotTransfer):
             self._end(listing, now)
 
     def fetch(self, now: float) -> None:
-        """Request the next entries, as soon as the transfer rate allows."""
+        """Request the next entries as soon as the rate limit allows."""
         if self.anti_entropy.may_fetch(self, now):
             self._is_fetching = True
             self._send_to(
@@ -256,13 +257,13 @@ class SlotPull(SlotTransfer):
 
 
 class SlotHandover(SlotTransfer):
-    """Writes to the owners the entries that one of them lacks, then drops the slot.
+    """Compares a slot with one owner, writes the missing entries to all, and drops the slot.
 
-    Two kinds of entries are left out:
+    Two kinds of entry are skipped:
 
-    - Conditional writes. An acknowledged one is at a quorum of the owners, and has been pulled.
-    - Entries that are not above the owner's floor, if it has no entry of the key. The key may have
-      been deleted since, and the tombstone purged.
+    - Conditional writes, because an acknowledged one has reached a quorum and has been pulled.
+    - Entries at or below the owner's GC watermark whose key it doesn't have, because the key may
+      have been deleted and its tombstone purged.
     """
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
@@ -282,7 +283,7 @@ class SlotHandover(SlotTransfer):
             case ListSlotResponse(code=0):
                 store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
                 for name, version in response.names:
-                    # No others matter, and a faulty owner may list names without end.
+                    # Ignore other names, because a faulty owner could list them forever.
                     if store.get(self.slot, name, now_ms) is not None:
                         self._owner_versions[name] = version
                 self._gc_watermark = response.gc_watermark
@@ -309,7 +310,7 @@ class SlotHandover(SlotTransfer):
         self.entry_written(True, now)
 
     def entry_written(self, succeeded: bool, now: float) -> None:
-        """Record that one entry has been written to the owners, or could not be."""
+        """Record the outcome of writing one entry to the owners."""
         self._failed |= not succeeded
         self._pending -= 1
         if self._pending == 0:
@@ -319,10 +320,10 @@ class SlotHandover(SlotTransfer):
 
 
 class TombstonePurge:
-    """Removes tombstones of a settled slot from all owners, once every owner has them.
+    """Purges tombstones from all owners of a settled slot, after ensuring that each has them.
 
     Args:
-        old: (name, version) of each tombstone.
+        old: The name and version of each tombstone.
     """
 
     def __init__(
@@ -367,7 +368,7 @@ class TombstonePurge:
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
-        """Count an owner that has all tombstones."""
+        """Count one owner's acknowledgment of the tombstones."""
         if self._is_purging:
             return
         self._failed |= not isinstance(response, ReplicaResponse) or response.code != 0

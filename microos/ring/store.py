@@ -1,19 +1,19 @@
-"""The entries of one node in memory, with their digests, sizes and expiry.
+"""A node's in-memory entries, with slot digests, memory accounting and expiry.
 
     slots[slot][name] -> entry        name: bucket, a zero byte, key
 
-A deleted or expired value leaves a tombstone. Otherwise an older copy that arrives late would bring
-the value back.
+A deleted or expired value leaves a tombstone, without which a delayed older write would resurrect
+it.
 
-A tombstone is purged once every owner of the slot has it. From then on the slot's *floor* replaces
-it: the highest version of any tombstone purged from the slot. A value that is not above the floor
-may have been deleted, if its key has no entry. `replica.py` refuses such values.
+A tombstone is purged once every owner of the slot has it. Its role then passes to the slot's *GC
+watermark*, the highest version among the tombstones purged from that slot. A value at or below the
+watermark whose key has no entry may have been deleted, so `replica.py` rejects it.
 
-When memory is short, the least recently used *evictable* values are removed. Each leaves a
-tombstone, like a value that expires. So no reader finds an older value in its place.
+When memory is short, *evictable* values are evicted in least recently used order. Like an expired
+value, each leaves a tombstone so that readers can't find an older value in its place.
 
-The digest of a slot is the XOR of a hash of (name, version) of all its entries and a hash of its
-floor. Equal copies have equal digests. An update of the digest takes 0.3 µs per write.
+A slot's digest is the XOR of a hash of each entry's name and version and a hash of the watermark,
+so identical replicas have identical digests. Maintaining it costs about 0.3 µs per write.
 """
 
 from __future__ import annotations
@@ -42,70 +42,72 @@ from microos.ring.entry import (
 )
 
 TOMBSTONE_SHARE = 20
-"""Tombstones above this fraction of the memory limit (one part in 20) are purged early
-(`anti_entropy.py`). Deletes may exceed the limit by the same fraction."""
+"""Tombstones are purged early once they use more than 1/20 of the memory limit (`anti_entropy.py`).
+Deletes may exceed the limit by the same fraction.
+"""
 
 ENTRY_OVERHEAD = 112
-"""Measured size of the dictionary slot and the hash of one entry, and of its place in the sorted
-names [bytes]."""
+"""The measured per-entry overhead in bytes: dictionary slot, hash and sorted name index."""
 
 EVICTABLE_OVERHEAD = 160
-"""Measured size of the place of an evictable value in the order of use [bytes]."""
+"""The measured overhead in bytes of tracking an evictable value in the LRU list."""
 
 TOMBSTONE_RESERVE = 5
-"""Evictable values leave this fraction of the memory (one part in 5) to tombstones. Each evicted
-value becomes one for some seconds."""
+"""Evictable values leave 1/5 of the memory free for tombstones, because each evicted value becomes
+a tombstone for a few seconds.
+"""
 
 FILL_SHARE = 10
-"""A replica that is being filled may exceed the memory limit by this fraction (one part in 10).
-Full replicas differ in the writes that they rejected, so their union is larger than the limit."""
+"""A replica that is being filled may exceed the memory limit by 1/10. Full replicas have rejected
+different writes, so their union is larger than the limit.
+"""
 
 SEPARATOR = b"\0"
 
 
 def name_of(bucket: str, key: bytes) -> bytes:
-    """Return the name of a key in the store, unique over all buckets."""
+    """Return a key's storage name, which is unique across buckets."""
     return bucket.encode() + SEPARATOR + key
 
 
 def cost_of(name: bytes, entry: bytes) -> int:
-    """Return the memory charged for an entry [bytes], slightly more than it takes."""
+    """Return the bytes charged for an entry, which slightly overestimates its real size."""
     size = ENTRY_OVERHEAD + (33 + len(name) + 15 & ~15) + (33 + len(entry) + 15 & ~15)
     return size + EVICTABLE_OVERHEAD if is_evictable(entry) else size
 
 
 class EntryStore:
-    """The entries of one node.
+    """The entries that one node stores.
 
     Args:
-        size_max: Memory limit for all entries [bytes]. Writes that would exceed it are refused.
+        size_max: The memory limit in bytes. Writes that would exceed it are rejected.
     """
 
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
         self.size = 0
-        """Memory charged for all entries [bytes]."""
+        """Bytes charged for all entries."""
         self.tombstone_size = 0
-        """Memory charged for tombstones alone [bytes]."""
+        """Bytes charged for tombstones alone."""
         self.tombstones: dict[int, int] = {}
-        """The number of tombstones of each slot that has any."""
+        """The tombstone count of each slot that has any."""
         self._gc_watermarks: dict[int, bytes] = {}
         self._slots: dict[int, dict[bytes, bytes]] = {}
         self._digests: dict[int, int] = {}
         self._ends: DeadlineQueue[tuple[int, bytes]] = DeadlineQueue()
         self._names: Any = SortedList()
-        """The names of all values, without tombstones."""
+        """The names of all live values, excluding tombstones."""
         self._evictable: OrderedDict[bytes, int] = OrderedDict()
-        """The slots of all evictable values by name, least recently used first."""
+        """The slot of each evictable value by name, least recently used first."""
         self.evicted = 0
-        """How many values were evicted since the start."""
+        """The number of values evicted since startup."""
         self.watched: Container[bytes] = ()
         self.changed: dict[bytes, None] = {}
-        """The watched names whose entries have changed. The reader clears it."""
+        """The watched names whose entries have changed. The consumer resets this."""
 
     @property
     def deadline(self) -> float:
-        """When the next entry expires, on the core's clock [s]."""
+        """When the next entry expires, in seconds on the core's clock."""
         return self._ends.deadline
 
     def __len__(self) -> int:
@@ -113,15 +115,14 @@ class EntryStore:
 
     @property
     def has_application_data(self) -> bool:
-        """Whether any value is neither evictable nor in a bucket of microos itself."""
+        """Whether any value is neither evictable nor in one of microos's internal buckets."""
         own = self._names.bisect_left(b"microos/") - self._names.bisect_left(b"microos.")
         return bool(len(self._names) > len(self._evictable) + own)
 
     # Reading.
 
     def get(self, slot: int, name: bytes, now: int) -> bytes | None:
-        """Return the entry, or its tombstone if it has expired at `now` [ms]; None if there is
-        none."""
+        """Return the entry, its tombstone if it has expired by `now` (in ms), or None."""
         entries = self._slots.get(slot)
         entry = None if entries is None else entries.get(name)
         if entry is None or entry[VERSION_SIZE:FLAGS_OFFSET] == NO_EXPIRY:
@@ -129,32 +130,30 @@ class EntryStore:
         return expire_if_due(entry, now)
 
     def use(self, slot: int, name: bytes, now: int) -> bytes | None:
-        """Return the same as `get`, and count it as a use of an evictable value."""
+        """Like `get`, but also mark an evictable value as recently used."""
         entry = self.get(slot, name, now)
         if name in self._evictable and entry is not None and is_evictable(entry):
             self._evictable.move_to_end(name)
         return entry
 
     def find(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
-        """Return up to `count` names of values in all slots, sorted: those after `after` that begin
-        with `prefix`.
+        """Return up to `count` sorted live names that start with `prefix` and follow `after`.
 
-        Cost:
-            O(log n + count).
+        This covers all slots and takes O(log n + count) time.
         """
         names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
 
     def count_values(self, prefix: bytes = b"") -> int:
-        """Return how many values have a name with this ASCII prefix. Cost: O(log n)."""
+        """Count the values whose name has this ASCII prefix, in O(log n) time."""
         return int(self._names.bisect_left(prefix + b"\xff") - self._names.bisect_left(prefix))
 
     def digest(self, slot: int) -> int:
-        """Return the digest of the slot: equal copies have equal digests."""
+        """Return the slot's digest, which is the same on identical replicas."""
         return self._digests.get(slot, 0)
 
     def gc_watermark(self, slot: int) -> bytes:
-        """Return the highest version of any tombstone purged from the slot."""
+        """Return the highest version among the tombstones purged from the slot."""
         return self._gc_watermarks.get(slot, NO_VERSION)
 
     def slots(self) -> tuple[int, ...]:
@@ -162,17 +161,13 @@ class EntryStore:
         return tuple(self._slots)
 
     def names(self, slot: int, after: bytes, count: int) -> list[bytes]:
-        """Return up to `count` names after `after`, sorted.
-
-        Cost:
-            O(k log k) for k names in the slot.
-        """
+        """Return up to `count` sorted names that follow `after`. This sorts the entire slot."""
         ordered = sorted(self._slots.get(slot, ()))
         start = bisect_right(ordered, after) if after else 0
         return ordered[start : start + count]
 
     def entries(self, slot: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (name, entry) of a slot, sorted by name."""
+        """Yield a slot's (name, entry) pairs, sorted by name."""
         entries = self._slots.get(slot, {})
         for name in sorted(entries):
             yield name, entries[name]
@@ -193,7 +188,7 @@ class EntryStore:
         return self.size + cost_of(name, entry) <= self.size_max + self.size_max // FILL_SHARE
 
     def make_room(self, slot: int, name: bytes, entry: bytes) -> bool:
-        """Evict values if the memory is short; return whether there is memory for an entry."""
+        """Evict values if memory is short, and return whether the entry then fits."""
         if self._evictable and not is_tombstone(entry):
             size_limit = self.size_max - self.size_max // TOMBSTONE_RESERVE - cost_of(name, entry)
             while self._evictable and self.size - self.tombstone_size > size_limit:
@@ -203,7 +198,7 @@ class EntryStore:
         return self.has_room(slot, name, entry)
 
     def apply(self, slot: int, name: bytes, entry: bytes) -> bool:
-        """Store an entry if it is newer than the present one; return whether it is."""
+        """Store an entry if it is newer than the current one, and return whether it was stored."""
         entries = self._slots.get(slot)
         if entries is None:
             entries = self._slots[slot] = {}
@@ -234,16 +229,16 @@ class EntryStore:
         return True
 
     def expire(self, now: float) -> int:
-        """Replace all entries that have expired at `now` [s] by tombstones; return how many."""
+        """Replace the entries that have expired by `now` with tombstones, and return the count."""
         count = 0
         for slot, name in self._ends.due(now):
-            # The timer has fired, so the entry has expired, even if `now` rounds to less.
+            # The timer has fired, so the entry has expired even if `now` rounds down.
             entry = self._slots[slot][name]
             count += self.apply(slot, name, expire_if_due(entry, expiry_of(entry)))
         return count
 
     def raise_gc_watermark(self, slot: int, version: bytes) -> bool:
-        """Raise the slot's floor to `version`; return whether it was lower."""
+        """Raise the slot's GC watermark to `version`, and return whether it changed."""
         before = self._gc_watermarks.get(slot)
         if version <= (before or NO_VERSION):
             return False
@@ -253,9 +248,9 @@ class EntryStore:
         return True
 
     def purge(self, slot: int, tombstones: Iterable[tuple[bytes, bytes]]) -> None:
-        """Remove tombstones, given as (name, version), and raise the slot's floor in their place.
+        """Remove tombstones, given as (name, version), and raise the GC watermark to cover them.
 
-        A newer entry with the same name stays.
+        Newer entries with the same names are unaffected.
         """
         entries = self._slots.get(slot, {})
         for name, version in tombstones:
@@ -265,13 +260,13 @@ class EntryStore:
                 self._remove(slot, name, entry)
 
     def forget(self, slot: int, name: bytes) -> None:
-        """Remove an entry, if there is one, without a tombstone."""
+        """Remove an entry, if it exists, without leaving a tombstone."""
         entry = self._slots.get(slot, {}).get(name)
         if entry is not None:
             self._remove(slot, name, entry)
 
     def drop(self, slot: int) -> int:
-        """Remove all entries of a slot, without tombstones, and return how many there were."""
+        """Remove all of a slot's entries without leaving tombstones, and return the count."""
         entries = list(self._slots.get(slot, {}).items())
         for name, entry in entries:
             self._remove(slot, name, entry)
@@ -279,10 +274,9 @@ class EntryStore:
         return len(entries)
 
     def old_tombstones(self, slot: int, before: bytes) -> list[tuple[bytes, bytes]]:
-        """Return (name, version) of the slot's tombstones below a version.
+        """Return the name and version of each tombstone in the slot that is older than `before`.
 
-        Cost:
-            50 ns for each entry of the slot.
+        This takes about 50 ns per entry in the slot.
         """
         return [
             (name, entry[:VERSION_SIZE])
@@ -302,7 +296,7 @@ class EntryStore:
             del self._slots[slot]
 
     def _uncharge(self, slot: int, name: bytes, entry: bytes) -> None:
-        """Subtract an entry from digest, sizes and timers."""
+        """Remove an entry's contribution to the digest, the size counters and the timers."""
         self._digests[slot] ^= _entry_hash(name, entry)
         cost = cost_of(name, entry)
         self.size -= cost
@@ -318,7 +312,7 @@ class EntryStore:
             self._ends.remove((slot, name), end / 1000.0)
 
     def check(self) -> None:
-        """Assert that sizes, digests, names and timers equal a recount. Cost: O(entries)."""
+        """Recompute the sizes, digests, names and timers, and assert that they match."""
         size = ends = tombstone_size = 0
         names: list[bytes] = []
         evictable: dict[bytes, int] = {}

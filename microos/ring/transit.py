@@ -58,7 +58,7 @@ FIRST_CONTACT_MS = 100
 """By how much a message's stamp may predate the first contact with its sender."""
 
 PEERS_MAX = 4096
-"""How many senders' clock offsets are kept. The least recently heard sender is dropped first."""
+"""The number of senders whose clock offsets are kept, with least recently used eviction."""
 
 
 class TransitClock:
@@ -94,7 +94,7 @@ class TransitClock:
         is_late_request = delay > LATE_MS and isinstance(message, RingRequest)
         if is_late_request and any(ttl <= delay for ttl in _ttls(message)):
             return None
-        if delay < 2:  # One millisecond may be nothing but rounding.
+        if delay < 2:  # A single millisecond may be just rounding error.
             return message
         aged: M = _map_entries(message, lambda entry: to_wire(entry, delay))
         return aged
@@ -111,7 +111,7 @@ def _ttls(message: RingRequest | RingResponse) -> list[int]:
 
 
 def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
-    # `Do` is left alone, because its TTL only starts when the coordinator writes the value.
+    # `CoordinateRequest` is skipped, because its TTL starts when the coordinator writes the value.
     match message:
         case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse() if (
             message.entry is not None

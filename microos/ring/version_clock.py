@@ -1,15 +1,16 @@
-"""The clock of versions: a hybrid logical clock based on the monotonic clock.
+"""The hybrid logical clock that timestamps versions, built on the monotonic clock.
 
     physical time = monotonic clock + offset
 
-The offset starts as the difference to the wall clock. It rises when a stamp from further ahead
-arrives, and it never falls. So all nodes follow the fastest clock among them, and a wall clock that
-jumps changes nothing.
+The offset is initialized from the wall clock. It increases whenever a later timestamp arrives and
+never decreases, so all nodes follow the fastest clock in the cluster and are immune to wall clock
+jumps.
 
-A wall clock that was wrong at the start changes the numbers of versions, not their order. A write
-always gets a version above those of all writes acknowledged before it began.
+A wall clock that is wrong at startup affects the numeric value of versions but not their order: a
+write's version always exceeds those of all writes that were acknowledged before it started.
 
-Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The format is in `_base/hlc.py`.
+Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The format is defined in
+`_base/hlc.py`.
 """
 
 from __future__ import annotations
@@ -18,26 +19,29 @@ from microos._base.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
 
 STAMP_MAX = 3 << 61
-"""Only faulty nodes send higher stamps. The clock follows them up to a limit that rises with time.
-So they cannot use up all stamps. Versions and messages have stamps up to 1 << 63."""
+"""Only faulty nodes send timestamps above this. The clock follows them only up to a limit that
+rises over time, so that they can't exhaust the range, which ends at 1 << 63.
+"""
 
 LIMIT_FACTOR_BITS = 3
-"""The limit rises 8 times as fast as the clocks, and reaches the end in the year 2109. All nodes
-with a correct wall clock have the same limit."""
+"""The limit rises eight times as fast as real time and reaches the end of the range in 2109. All
+nodes with a correct wall clock agree on it.
+"""
 
 STEP = 1 << 36
-"""How much the limit rises once a second if that is not enough: 17 minutes. So nodes with different
-wall clocks agree soon."""
+"""An extra increase of the limit (about 17 minutes), applied at most once per second when it is
+still too low, so that nodes with different wall clocks converge quickly.
+"""
 
 STEP_INTERVAL = 1.0
 
 
 class VersionClock:
-    """Creates the stamps of one node's versions.
+    """Generates the timestamps for one node's versions.
 
     Args:
-        wall: The wall clock: seconds since 1970.
-        now: The monotonic clock at the same moment [s].
+        wall: The current Unix time.
+        now: The monotonic clock at the same instant, in seconds.
     """
 
     def __init__(self, wall: float, now: float) -> None:
@@ -47,19 +51,20 @@ class VersionClock:
         self._next_step = now
 
     def next(self, now: float) -> int:
-        """Return a stamp above all stamps created or observed before."""
+        """Return a timestamp greater than any generated or observed so far."""
         self._last = max(self._physical(now), self._last + 1)
         return self._last
 
     def peek(self, now: float) -> int:
-        """Return the stamp to send in messages. No stamp created so far is above it."""
+        """Return the timestamp for outgoing messages, which is at least the last one generated."""
         return max(self._last, self._physical(now))
 
     def observe(self, stamp: int, now: float) -> None:
-        """Advance this clock to the stamp of another node.
+        """Advance the clock to a timestamp received from another node.
 
         Raises:
-            RemoteProtocolError: The stamp is above the limit. The clock has advanced to the limit.
+            RemoteProtocolError: If the timestamp exceeds the limit. The clock still advances to the
+                limit.
         """
         if self._last < stamp:
             if stamp > self._limit:

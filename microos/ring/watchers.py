@@ -1,10 +1,10 @@
-"""The owner's side of key watches: one stream of changes for each watching node.
+"""The owner's side of key watches, with one change stream per watching node.
 
-    Watch(add, remove) ─▶ the stream's keys        Poll ─▶ waits ─▶ Changes(name, head, ...)
+    watch(add, remove) ─▶ the stream's keys        poll ─▶ waits ─▶ changes (name, header)
 
-A stream reports the head of a key when the key is added and after every change. Changes that happen
-between two polls are coalesced, so a stream never holds more than one mark per key. A stream whose
-node has stopped polling expires. `kv/_watches.py` is the other side.
+A stream reports a key's header when the key is added and after every change. Changes between two
+polls are coalesced, so a stream never holds more than one mark per key. A stream expires if its
+node stops polling. The watching side is in `kv/_watches.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from microos._base.types import NodeId
 from microos.ring.messages import ReplicaCode, WatchKeysRequest
 
 POLL_SECONDS = 5.0
-"""Seconds after which a poll returns although nothing has changed."""
+"""Seconds after which a poll returns even if nothing has changed."""
 
 EXPIRY_SECONDS = 30.0
 """Seconds that a stream is kept without a poll."""
@@ -55,7 +55,7 @@ class ChangeStreamTable:
         return name in self._by_name
 
     def update(self, node_id: NodeId, request: WatchKeysRequest, now: float) -> int:
-        """Add and remove keys; return a `ReplicaCode`: REFUSED for an unknown stream, FULL or OK."""
+        """Add and remove keys. Return OK, FULL, or REJECTED if the stream is unknown."""
         if request.is_new:
             if node_id in self._streams:
                 self._close(self._streams[node_id])
@@ -75,7 +75,7 @@ class ChangeStreamTable:
         return ReplicaCode.OK
 
     def poll(self, node_id: NodeId, number: int, handle: int, now: float) -> bool:
-        """Let a poll wait; return False if the stream is unknown or already has one."""
+        """Park a poll. Return False if the stream is unknown or already has one."""
         stream = self._streams.get(node_id)
         if stream is None or stream.number != number or stream.poll is not None:
             return False
@@ -92,7 +92,7 @@ class ChangeStreamTable:
                 self._mark(stream, name)
 
     def take(self, now: float) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
-        """End the polls that are ready; yield the handle and the changed (slot, name) of each."""
+        """Complete the ready polls, yielding each one's handle and changed (slot, name) pairs."""
         ready, self.ready = self.ready, {}
         for stream in ready:
             handle, stream.poll = stream.poll, None
@@ -104,7 +104,7 @@ class ChangeStreamTable:
             yield handle, [(stream.slots[name], name) for name in names]
 
     def wake(self, now: float) -> None:
-        """End the polls that have waited long enough, and close the streams that have expired."""
+        """Complete the polls that have timed out, and close the streams that have expired."""
         for stream in self._timers.due(now):
             if stream.poll is None:
                 self._close(stream)
