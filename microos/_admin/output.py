@@ -41,9 +41,29 @@ Output = Iterable[str | bytes | TextTable | StderrNotice]
 Renderer = Callable[[Any, Mapping[str, Any]], Output]
 """Describes the output for a result, or for one item of a stream, and the request's arguments."""
 
+AbsenceCheck = Callable[[Any, Mapping[str, Any]], str]
+"""Returns an error message if a result shows that the requested item doesn't exist, else ""."""
+
 
 class Acknowledged(msgspec.Struct):
     """The operation has succeeded."""
+
+
+def if_empty(message: str, *, field: str = "", only_with: str = "") -> AbsenceCheck:
+    """Return a `not_found` check that fails if the result, or its `field`, is empty.
+
+    Args:
+        message: The error message, formatted with the request's arguments.
+        only_with: An optional argument without which the command lists rather than looks up, so
+            that an empty result isn't an error.
+    """
+
+    def check(result: Any, arguments: Mapping[str, Any]) -> str:
+        is_lookup = not only_with or arguments[only_with]
+        is_empty = not (result[field] if field else result)
+        return message.format_map(arguments) if is_lookup and is_empty else ""
+
+    return check
 
 
 def table(columns: str, **cells: Cell) -> Renderer:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Any
 
 from msgspec import Meta
 
+from microos._admin.short_ids import NODE_ID
 from microos._base import limits
 
 PAGE_SIZE = 50
@@ -51,30 +54,33 @@ def parse_endpoint(text: str) -> str:
 
 
 def parse_duration(text: str) -> float:
-    from microos.config._typed import seconds_of  # Few commands need this slow import.
+    """Return the seconds in a duration such as `500ms` or `1h30m`. A plain number is in seconds."""
+    try:
+        seconds: float | None = float(text)
+    except ValueError:
+        from microos.config._typed import seconds_of  # Few commands need this slow import.
 
-    seconds = seconds_of(text)
-    if seconds is None:
-        raise ValueError(f"expected a duration such as 48h or 1h30m, found {text!r}")
+        seconds = seconds_of(text)
+    if seconds is None or math.isnan(seconds):
+        raise ValueError(f"expected a duration such as 500ms, 5m or 1h, got {text!r}")
     return seconds
 
 
 def parse_time(text: str) -> float:
-    """Return the Unix time for an ISO 8601 time, or for a duration before now."""
-    try:
-        return time.time() - parse_duration(text)
-    except ValueError:
-        try:
-            return datetime.fromisoformat(text).timestamp()
-        except ValueError:
-            raise ValueError(
-                "expected a duration such as 10m, or a time such as 2026-12-31T18:00, found "
-                f"{text!r}"
-            ) from None
+    """Return the Unix time for an ISO 8601 time, a Unix time, or a duration before now."""
+    with suppress(ValueError):
+        return datetime.fromisoformat(text).timestamp()
+    with suppress(ValueError):
+        seconds = parse_duration(text)
+        if 0.0 <= seconds < math.inf:
+            is_unix_time = seconds > WAIT_MAX and text[-1].isdigit()
+            return seconds if is_unix_time else time.time() - seconds
+    raise ValueError(
+        f"expected a duration such as 10m or a time such as 2026-12-31T18:00, got {text!r}"
+    )
 
 
 HIDDEN = CliSyntax(hidden=True)
-DURATION = CliSyntax(metavar="DURATION", parse=parse_duration)
 
 Json = Any
 """An application value. The command line parses it as JSON, or with `--text` takes it literally."""
@@ -94,6 +100,6 @@ EndpointName = Annotated[
     CliSyntax(metavar="SERVICE.FUNCTION", parse=parse_endpoint, complete="endpoints"),
 ]
 MemberName = Annotated[
-    str, Meta(min_length=1, max_length=limits.NAME_LENGTH), CliSyntax(complete="members")
+    str, Meta(min_length=1, max_length=limits.NAME_LENGTH), CliSyntax(complete="members"), NODE_ID
 ]
 """The name or id of a node."""

@@ -30,7 +30,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, get_args
 
 import msgspec
 
-from microos._admin.output import Renderer
+from microos._admin.output import AbsenceCheck, Renderer
+from microos._admin.short_ids import ShortId
 from microos._security.access import ADMIN, LEARNING, Actor, Authorizer, Identity, acting_as, actor
 from microos.errors import MicroosError, RejectedError
 
@@ -78,7 +79,11 @@ class AdminOperation:
     show: Renderer | str | None = None
     """How the command prints a result (`output.py`)."""
     confirm: str = ""
-    """A warning, formatted with the arguments, that the command's `--yes` must acknowledge."""
+    """What a destructive command will do, formatted with its arguments. The user must confirm."""
+    confirm_if: Callable[[Arguments], bool] = lambda arguments: True
+    """Returns whether the command is destructive with these arguments."""
+    not_found: AbsenceCheck | None = None
+    """Makes the command exit with an error if the item that it looks up doesn't exist."""
     check: Callable[[Arguments], None] | None = None
     """Raises ValueError if arguments contradict each other. The command runs it, too."""
     resource: str = ""
@@ -150,6 +155,17 @@ class AdminOperation:
         returned = self._evaluate(self._signature.return_annotation)
         return get_args(returned)[0] if self.is_stream else returned
 
+    @cached_property
+    def short_ids(self) -> dict[str, ShortId]:
+        """The parameters that accept an abbreviated ID."""
+        return {
+            name: annotation
+            for name, parameter in self.parameters.items()
+            for member in (parameter.type, *get_args(parameter.type))
+            for annotation in getattr(member, "__metadata__", ())
+            if isinstance(annotation, ShortId)
+        }
+
     def required_scope(self, arguments: Arguments) -> str:
         return self.scope_for(arguments) if self.scope_for else self.scope
 
@@ -175,6 +191,10 @@ class AdminOperation:
                 name: injected[name] for name in self._signature.parameters.keys() & INJECTED
             }
             with acting_as(identity):
+                for name, short_id in self.short_ids.items():
+                    values[name] = await short_id.expand(
+                        caller.node, values[name], caller.timeout / 4
+                    )
                 running = self.function(caller.node, **values)
                 return await (_forward(running, caller) if self.is_stream else running)
         except MicroosError:

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from microos._cli.derived import custom
-from microos._cli.target import CommandTarget, click, prompt_secret
+from microos._cli.target import CommandTarget, click, confirm, prompt_secret
 from microos.errors import RejectedError
 
 
@@ -45,7 +45,7 @@ def recover_account(target: CommandTarget, name: str) -> None:
 
 
 @custom("policy mode")
-@click.option("--yes", is_flag=True, help="Enforce the rules, whatever they would refuse.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 def set_policy_mode(target: CommandTarget, mode: str, yes: bool) -> None:
     if mode == "enforce" and not yes:
         _check_denials(target)
@@ -53,18 +53,19 @@ def set_policy_mode(target: CommandTarget, mode: str, yes: bool) -> None:
 
 
 def _check_denials(target: CommandTarget) -> None:
-    """Raise UsageError if enforcing the rules may deny something that applications need."""
+    """Ask for confirmation if enforcing the policy may deny requests that applications need."""
     if target.call("policy.list")["mode"] == "off":
-        raise click.UsageError(
-            "the rules are off, so it is unknown what they would refuse; use `microos policy mode "
-            "permissive` for a while, or pass --yes"
+        confirm(
+            "the policy is off, so what it would deny is unknown; `microos policy mode permissive` "
+            "lets you find out first"
         )
+        return
     report = target.call("policy.denials")
     denials = [each for each in report["denials"] if not each["enforced"]]
     if denials:
         target._replace(as_json=False).render("policy.denials", {"denials": denials, "missing": []})
     if denials or report["missing"]:
-        silent = f", and {', '.join(report['missing'])} did not answer" if report["missing"] else ""
-        raise click.UsageError(
-            f"the rules would have refused {len(denials)} things{silent}; add rules, or pass --yes"
+        missing = (
+            f", and {', '.join(report['missing'])} did not respond" if report["missing"] else ""
         )
+        confirm(f"the policy would have denied {len(denials)} kinds of request{missing}")

@@ -8,21 +8,19 @@ process start and one round trip. Most commands are derived from the admin opera
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any
-
-import msgspec
 
 from microos._admin.output import missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
-from microos._cli import access, backup, completion, console, lock, overview, route  # noqa: F401
+from microos._cli import access, backup, completion, console, lock, logs, overview, route  # noqa: F401
 from microos._cli.derived import LOCAL, CommandTable, custom, nonempty, word_type
 from microos._cli.exits import INTERRUPTED, USAGE, report_error, report_write_error
-from microos._cli.target import CommandTarget, click, print_json, write
+from microos._cli.groups import Command, CommandGroup
+from microos._cli.target import CommandTarget, click, global_options, print_json, write
 from microos._security.keyring import format_key, key_id
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
@@ -30,7 +28,7 @@ from microos.errors import MicroosError, UnavailableError, UncertainError
 def run(arguments: Sequence[str]) -> int:
     """Run one command, by default `overview`, and return its exit code (`_cli/exits.py`)."""
     try:
-        code = cli.main(list(arguments or ["overview"]), "microos", standalone_mode=False)
+        code = cli.main(list(arguments), "microos", standalone_mode=False)
     except click.ClickException as error:
         error.show()
         return USAGE
@@ -43,7 +41,12 @@ def run(arguments: Sequence[str]) -> int:
     return code if isinstance(code, int) else 0
 
 
-@click.group(commands=CommandTable(), context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=CommandGroup,
+    commands=CommandTable(),
+    default="overview",
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(package_name="microos", prog_name="microos")
 def cli() -> None:
     """Query and control a microos cluster through one of its nodes.
@@ -70,7 +73,9 @@ def cli() -> None:
     """
 
 
-@click.command()
+@click.command(
+    cls=Command, params=[each for each in global_options(inert=True) if each.name != "as_json"]
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, one value per line.")
 def keygen(as_json: bool) -> None:
     """Print a new cluster secret: 32 random bytes as base64. Needs no running node.
@@ -170,7 +175,18 @@ def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -
         from microos.config._secrets import opener, resolve  # Only this option needs them.
 
         state["value"] = resolve(state["value"], [], opener("open", target.keyring(), path))
+    if state["value"] is None and not _config_exists(target, path):
+        if target.as_json:
+            print_json(state)
+        raise MicroosError(f"config {path!r} not found")
     target.render("config.get", state)
+
+
+def _config_exists(target: CommandTarget, path: str) -> bool:
+    """Distinguish a stored null from a missing value, since `config.get` returns None for both."""
+    parent, _, field = path.rpartition(".")
+    fields = target.call("config.get", path=parent)["value"] if parent else None
+    return isinstance(fields, dict) and field in fields
 
 
 @custom("event search")
@@ -200,32 +216,6 @@ def traces(target: CommandTarget, **query: Any) -> None:
         write(missing_notice(matches["missing"]))
     else:
         target.run("traces", **query)
-
-
-@custom("logs")
-@click.option("--follow", is_flag=True, help="Print new lines every second, until Ctrl-C.")
-def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
-    # Imported here because other commands would start more slowly.
-    from microos.log._recent import Line, format_line
-
-    after: dict[str, float] = {}
-    silent: list[str] = []
-    while True:
-        try:
-            page = target.call("logs", **query, after=after)
-        except UnavailableError as error:
-            if not (follow and after):
-                raise
-            page = {"lines": [], "missing": [str(error)]}
-        for line in msgspec.convert(page["lines"], list[Line]):
-            click.echo(format_line(line, as_json=target.as_json))
-            after[line.node] = line.time
-        if page["missing"] != silent:
-            silent = page["missing"]
-            write(missing_notice(silent))
-        if not follow:
-            return
-        time.sleep(1.0)
 
 
 @custom("top")

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from microos._admin.client import ControlClient
-from microos._cli.target import CommandTarget, click, completion_script
+from microos._cli.groups import Command
+from microos._cli.target import CommandTarget, click, completion_script, global_options
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
@@ -96,7 +97,7 @@ def leaders(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
     return [each["name"] for each in client.call("locks") if each["namespace"] == LEADERS]
 
 
-@click.command()
+@click.command(cls=Command, params=global_options(inert=True))
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
     """Print a script that lets SHELL complete commands, options and names.

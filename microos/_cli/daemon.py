@@ -16,6 +16,7 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from importlib.metadata import version
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -40,27 +41,33 @@ LOG_FILE_SIZE = 1_000_000
 NO_FILE = "none"
 
 EXAMPLES = """\
+commands:
+  recover               recover a cluster that has lost a majority of its voters
+
 examples:
-  microos-node                                           start a cluster of one node
-  microos-node --bind 127.0.0.1:0 --join 127.0.0.1:7946  add a node to it
+  microos-node                                    # start a single-node cluster
+  microos-node --bind 127.0.0.1:0 --join 127.0.0.1:7946     # add a node to it
   microos-node --service orders=1.2 --data-dir /var/lib/microos
-  microos-node --print-settings > microos.toml           write a documented settings file
-  microos-node recover --help                            continue after the loss of a majority
+  microos-node --print-settings > microos.toml    # generate a settings file
 
-SIGTERM or SIGINT hands the node's data to the other nodes and exits; a second signal aborts that.
+On SIGTERM or SIGINT the node hands its data over to the other nodes and exits.
+A second signal aborts the handover.
 
-exit codes: 0 stopped cleanly, 2 wrong usage or settings, 3 port in use,
-            1 incomplete handover or any other error
+exit codes:
+  0  clean shutdown
+  1  incomplete handover, or any other error
+  2  invalid usage or settings
+  3  address already in use
 """
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `microos-node`; exit with one of the codes of `_cli/exits.py`."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments[:1] == ["recover"]:
+    if (index := _find_subcommand(arguments, "recover")) is not None:
         from microos._cli import recover  # Rarely needed.
 
-        sys.exit(recover.main(arguments[1:]))
+        sys.exit(recover.main([*arguments[:index], *arguments[index + 1 :]]))
     options = parser().parse_args(arguments)
     try:
         given = _settings_from(options)
@@ -82,6 +89,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.exit(code)
 
 
+def _find_subcommand(arguments: Sequence[str], name: str) -> int | None:
+    """Return the index of a subcommand, which may follow options but isn't the value of one."""
+    for index, (previous, word) in enumerate(pairwise(["", *arguments])):
+        is_flag = previous in ("--yes", "--dry-run", "--help")
+        if word == name and (is_flag or "=" in previous or not previous.startswith("--")):
+            return index
+    return None
+
+
 def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> LogOutput:
     """Send the log to standard output and to the log file, and return the former."""
     fields = {"service.name": "microos-node", "service.version": version("microos")}
@@ -98,72 +114,76 @@ def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> Lo
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the parser of the options."""
-    created = argparse.ArgumentParser(
+    """Return the argument parser of `microos-node`."""
+    parser = argparse.ArgumentParser(
         prog="microos-node",
+        usage="%(prog)s [OPTIONS]\n       %(prog)s recover [OPTIONS]",
         description="Run one node of a microos cluster until it is stopped.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    add = created.add_argument
-    add("--name", help="readable name of the node, unique in the cluster")
+    parser.add_argument("--version", action="version", version=f"microos {version('microos')}")
+
+    add = parser.add_argument_group("node options").add_argument
+    add("--name", help="human-readable node name, which must be unique in the cluster")
     add(
         "--bind",
         metavar="HOST:PORT",
-        help=f"IP address and port to listen on; port 0 picks a free one; default: {DEFAULT_NODE}",
+        help=f"IP address and port to listen on; port 0 picks a free one (default: {DEFAULT_NODE})",
     )
     add(
         "--advertise",
         metavar="HOST:PORT",
-        help="IP address and port at which other nodes reach this one, if not at --bind",
+        help="IP address and port at which other nodes reach this one (default: --bind)",
     )
-    add(
-        "--join",
-        metavar="HOST:PORT[,...]",
-        action="append",
-        default=[],
-        help="seeds: some nodes of the cluster, the same list on every node; may be repeated",
-    )
-    add(
-        "--join-token",
-        metavar="TOKEN",
-        help="token of `microos cluster token`, with which a new machine joins; also "
-        "MICROOS_JOIN_TOKEN",
-    )
-    add("--cluster", metavar="LABEL", help="label of the cluster; other labels are ignored")
-    add("--secret-file", metavar="FILE", help="file with the cluster secret; also MICROOS_SECRET")
     add(
         "--data-dir",
         metavar="DIRECTORY",
-        help="where to store the node's identity and log; default: in memory only",
+        help="directory for the node's identity and Raft log (default: keep them in memory)",
     )
     add(
         "--leave-on-stop",
         action="store_const",
         const=True,
-        help="leave the cluster for good at every stop; for machines that do not come back",
+        help="leave the cluster permanently on shutdown; use this on ephemeral machines",
+    )
+
+    add = parser.add_argument_group("cluster options").add_argument
+    add(
+        "--join",
+        metavar="HOST:PORT[,...]",
+        action="append",
+        default=[],
+        help="seed nodes to join through; use the same list on every node (repeatable)",
+    )
+    add(
+        "--join-token",
+        metavar="TOKEN",
+        help="join with a token from `microos cluster token` (default: $MICROOS_JOIN_TOKEN)",
+    )
+    add("--cluster", metavar="LABEL", help="cluster label; nodes with other labels are ignored")
+    add(
+        "--secret-file",
+        metavar="FILE",
+        help="read the cluster secret from FILE instead of $MICROOS_SECRET",
     )
     add(
         "--bootstrap",
         choices=("seeds", "solo", "join", "tokens"),
-        help="how a new cluster is created: by a majority of the seeds (default), by this node, "
-        "never by it, or by this node so that others join with tokens",
+        help="who bootstraps a new cluster: a majority of the seeds (seeds, the default), this "
+        "node (solo), never this node (join), or this node, with all others needing a join token "
+        "(tokens)",
     )
-    add(
-        "--preset",
-        choices=tuple(_PRESETS),
-        help="defaults for one machine, one network or distant sites; "
-        "default: local if bound to loopback, else lan",
-    )
-    add("--settings", metavar="FILE", help="TOML file; default: microos.toml, if it exists")
+
+    add = parser.add_argument_group("service options").add_argument
     add(
         "--service",
         metavar="NAME[=VERSION|=URL[,HEALTH]]",
         type=_service,
         action="append",
         default=[],
-        help="announce a service that runs beside this node, or an HTTP service at URL whose path "
-        "HEALTH is requested every 10 s; may be repeated",
+        help="register a service that runs alongside this node, or an HTTP service at URL whose "
+        "HEALTH path is checked every 10 seconds (repeatable)",
     )
     add(
         "--db",
@@ -171,29 +191,36 @@ def parser() -> argparse.ArgumentParser:
         type=_database,
         action="append",
         default=[],
-        help="let all nodes use this database as NAME, such as shop=sqlite:///shop.db; a path in "
-        "braces in the URL is replaced by its value in the config; may be repeated",
+        help="serve a database to the cluster as NAME, such as shop=sqlite:///shop.db; a {path} in "
+        "the URL is replaced with that config value (repeatable)",
     )
     add(
         "--http",
         metavar="HOST:PORT",
         type=_address,
-        help="serve health, metrics, the login page and the API there; needs the extra `http`",
+        help="serve the console, the HTTP API, health checks and metrics at this address; requires "
+        "the `http` extra",
+    )
+
+    add = parser.add_argument_group("settings options").add_argument
+    add("--settings", metavar="FILE", help="TOML settings file (default: microos.toml, if any)")
+    add(
+        "--preset",
+        choices=tuple(_PRESETS),
+        help="tune the defaults for one machine, one network or distant sites (default: local when "
+        "bound to loopback, otherwise lan)",
     )
     add("--print-settings", action="store_true", help="print all settings with comments and exit")
-    add(
-        "--json-log",
-        action="store_true",
-        help="write ECS JSON to standard output, as in the log file",
-    )
+
+    add = parser.add_argument_group("logging options").add_argument
+    add("--json-log", action="store_true", help="log to standard output as ECS JSON")
     add(
         "--log-file",
         metavar="FILE",
-        help="also write the log there, as ECS JSON for Elasticsearch; "
-        f"default: {LOG_FILE} in the data directory; `{NO_FILE}` writes no file",
+        help=f"also log to FILE as ECS JSON, or `{NO_FILE}` to disable the log file (default: "
+        f"{LOG_FILE} in the data directory)",
     )
-    add("--version", action="version", version=f"microos {version('microos')}")
-    return created
+    return parser
 
 
 def _address(text: str) -> Address:

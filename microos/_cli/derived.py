@@ -4,7 +4,8 @@
 |---|---|
 | positional, keyword-only | argument, option |
 | `bool` | flag |
-| `int`, `float` | number within the bounds of its `Meta`; a float is in seconds |
+| `int` | integer within the bounds of its `Meta` |
+| `float` | duration, such as `500ms`, `5m` or a number of seconds |
 | `Literal` | choice |
 | `tuple`, `Mapping` | can be repeated; a mapping takes NAME=VALUE |
 | `Json` | JSON, or a string with `--text` |
@@ -28,8 +29,19 @@ import msgspec
 
 from microos._admin.parameters import CliSyntax, parse_label
 from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter, operations
+from microos._base.types import DEFAULT_NODE
 from microos._cli import completion
-from microos._cli.target import CommandTarget, Seconds, click, defaults, node_options, prompt_secret
+from microos._cli.groups import Command, CommandGroup
+from microos._cli.target import (
+    CommandTarget,
+    Duration,
+    click,
+    confirm,
+    defaults,
+    format_duration,
+    global_options,
+    prompt_secret,
+)
 
 ECHOED_VALUE_MAX = 60
 """Error messages truncate values to this many characters."""
@@ -75,7 +87,7 @@ class CommandTable(Mapping[str, click.Command]):
         subcommands: Any = CommandTable(f"{words} ")
         if not subcommands:
             raise KeyError(name)
-        return click.Group(name, subcommands, help=_help(GROUPS.get(words, "")))
+        return CommandGroup(name, subcommands, words=words, help=_help(GROUPS.get(words, "")))
 
 
 def _declared() -> dict[str, AdminOperation]:
@@ -107,23 +119,25 @@ def _command(
         help = f"Take {' and '.join(values)} as a string, not as JSON."
         params.append(click.Option(["--text", "as_text"], is_flag=True, help=help))
     if operation and operation.confirm:
-        warning = re.sub(r"{(\w+)}", lambda field: field[1].upper(), operation.confirm)
-        params.append(click.Option(["--yes"], is_flag=True, help=f"Confirm that {warning}."))
+        params.append(
+            click.Option(["--yes", "-y"], is_flag=True, help="Don't ask for confirmation.")
+        )
+    params += [each for each in global_options() if each.name not in replaced]
 
     def run(**arguments: Any) -> int | None:
         target = CommandTarget(*map(arguments.pop, CommandTarget._fields))
         as_text = arguments.pop("as_text", False)
         for each in syntaxes:
             arguments[each.name] = each.convert(arguments.get(each.name), as_text)
-        if operation and operation.confirm and not arguments.pop("yes"):
-            raise click.UsageError(
-                f"{operation.confirm.format_map(arguments)}; pass --yes to confirm"
-            )
         if operation and operation.check:
             try:
                 operation.check(defaults(operation.name) | arguments)
             except ValueError as error:
                 raise click.UsageError(str(error)) from error
+        if operation and operation.confirm:
+            is_confirmed = arguments.pop("yes")
+            if not is_confirmed and operation.confirm_if(arguments):
+                confirm(operation.confirm.format(node=target.node or DEFAULT_NODE, **arguments))
         if own and own.callback:
             code: int | None = own.callback(target, **arguments)
             return code
@@ -132,9 +146,7 @@ def _command(
         return None
 
     docstring = operation.description if operation else own and own.help
-    return click.Command(
-        name, callback=run, params=params + node_options(), help=_help(docstring or "")
-    )
+    return Command(name, callback=run, params=params, help=_help(docstring or ""))
 
 
 class _CommandParameter:
@@ -168,11 +180,9 @@ class _CommandParameter:
         if self._is_repeated:
             help += " Can be repeated."
         elif default and default is not REQUIRED and "Default" not in help:
-            help += f" Default: {default}."
-        if self.cli.metavar or self._is_mapping or self._type is float:
-            settings["metavar"] = (
-                self.metavar if self.cli.metavar or self._is_mapping else "SECONDS"
-            )
+            help += f" Default: {format_duration(default) if self._type is float else default}."
+        if self.cli.metavar or self._is_mapping:
+            settings["metavar"] = self.metavar
         return click.Option(flags, multiple=self._is_repeated, help=help.strip(), **settings)
 
     def convert(self, given: Any, as_text: bool) -> Any:
@@ -197,7 +207,7 @@ class _CommandParameter:
         if self._type is int and not bounds:
             return int
         if self._type in (int, float):
-            number = click.IntRange if self._type is int else Seconds
+            number = click.IntRange if self._type is int else Duration
             return number(bounds.get("ge", bounds.get("gt")), bounds.get("le"), "gt" in bounds)
         if "pattern" in bounds:
             return word_type(partial(_matching, bounds["pattern"]))

@@ -22,7 +22,7 @@ from microos._admin.output import json_text, local_time
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.signals import signal_handlers
-from microos._cli.target import CommandTarget, Seconds, click, without_defaults
+from microos._cli.target import CommandTarget, Duration, click, without_defaults
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import LeaseLostError, MicroosError
 
@@ -49,8 +49,7 @@ def lock(target: CommandTarget, **arguments: Any) -> int:
 @command_argument
 @click.option(
     "--ttl",
-    metavar="SECONDS",
-    type=Seconds(min=0.0, max=1e9, min_open=True),
+    type=Duration(min=0.0, max=1e9, min_open=True),
     help="How long the leadership lasts if its owner stops responding. Default: the node's "
     "setting sync.ttl.",
 )

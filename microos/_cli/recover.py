@@ -5,90 +5,127 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from stat import S_ISREG
+from typing import TYPE_CHECKING
 
-from microos._cli.exits import report_error
+from microos._cli.exits import INTERRUPTED, USAGE, report_error
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import MicroosError, SettingsError
 
+if TYPE_CHECKING:
+    from microos._cluster.formation.recovery import RecoveryReport
+
 PROGRAM = "microos-node recover"
+
+DESCRIPTION = """\
+Recover a cluster from one surviving node.
+
+Use this if a majority of the voters is permanently lost, or if an entry in the
+Raft log keeps nodes from starting. Stop the surviving nodes and compare their
+logs with --dry-run. Then recover the one with the highest term and index, and
+start it. The other survivors rejoin it automatically and discard their logs.
+"""
 
 EXAMPLES = """\
 examples:
-  microos-node recover --data-dir /var/lib/microos        show what this node has; change nothing
-  microos-node recover --data-dir /var/lib/microos --yes  continue the cluster from this node
+  microos-node recover --data-dir /var/lib/microos --dry-run
+  microos-node recover --data-dir /var/lib/microos
 """
+
+WARNING = "the cluster will continue from this node's log, and any later changes will be lost"
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the parser of the options."""
-    created = argparse.ArgumentParser(
+    """Return the argument parser of `microos-node recover`."""
+    parser = argparse.ArgumentParser(
         prog=PROGRAM,
-        description="Continue a cluster that has lost the majority of its voters for good, or "
-        "whose nodes cannot start because of an entry in the log. Stop a surviving node first. "
-        "Without --yes the command shows what the node has. Confirm it on the survivor with the "
-        "highest term and index, and start that node. The others join it by themselves.",
+        description=DESCRIPTION,
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    created.add_argument(
-        "--data-dir", metavar="DIRECTORY", type=Path, required=True, help="of the stopped node"
+    add = parser.add_argument
+    add(
+        "--data-dir",
+        metavar="DIRECTORY",
+        type=Path,
+        required=True,
+        help="data directory of the stopped node",
     )
-    created.add_argument(
-        "--yes",
-        action="store_true",
-        help="confirm that the other voters are lost; those that still run give up their log",
-    )
-    return created
+    add("--dry-run", action="store_true", help="show the state of the log without changing it")
+    add("--yes", "-y", action="store_true", help="don't ask for confirmation")
+    return parser
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return one of the codes of `_cli/exits.py`."""
+    """Run the command and return an exit code (see `_cli/exits.py`)."""
     options = parser().parse_args(arguments)
-    # Imported here because trio and the node take long to import, and help does not need them.
+    # Imported here because trio and the node are slow to import, and `--help` doesn't need them.
     import trio
 
-    from microos._cluster.formation.recovery import RecoveryReport
     from microos._node.recover import recover
 
-    def lines(found: RecoveryReport) -> Iterator[str]:
-        yield f"cluster {found.cluster}, epoch {found.epoch}, voters {', '.join(found.voters)}"
-        yield f"The log of this node ends at term {found.term}, index {found.index}."
-        if found.unconfirmed:
-            yield f"Its last {found.unconfirmed} entries are kept, confirmed or not."
-        for entry in found.left_out:
-            yield f"Left out: entry {entry.index} ({entry.machine}) cannot be applied: {entry.why}"
-        yield "These may be missing:"
-        yield "- changes to config, accounts, rules, events and durable buckets after that index"
-        yield "- in-memory values whose replicas were all on lost nodes, or on this one"
-        if not options.yes:
-            yield "Nothing was changed. Pass --yes on the survivor with the highest term and index."
-            return
-        yield f"Epoch {found.epoch + 1} begins with this node. Start it now."
-        yield "For each node that will not return, run `microos ring force-remove ID --yes`."
-        yield "`microos ring show` lists the ids of all nodes with keys. This node has known these:"
-        yield from (f"  {node}  {name}" for node, name in found.others)
-        yield f"The old log was kept as epoch-{found.epoch}-*; delete it when all is well."
+    def run(*, confirmed: bool) -> RecoveryReport:
+        return trio.run(partial(recover, options.data_dir, confirmed=confirmed))
 
     if not options.data_dir.is_dir():
         return report_error(
             PROGRAM, SettingsError([f"--data-dir: {options.data_dir} does not exist"])
         )
+    is_confirmed = options.yes and not options.dry_run
     try:
-        found = trio.run(partial(recover, options.data_dir, confirmed=options.yes))
+        report = run(confirmed=is_confirmed)
+        _print_lines(_describe_log(report))
+        if options.dry_run:
+            _print_lines(["Nothing was changed. Recover the node with the highest term and index."])
+            return 0
+        if not is_confirmed:
+            if sys.stdin is None or not sys.stdin.isatty():
+                sys.stderr.write(f"{PROGRAM}: {WARNING}; pass --yes to confirm\n")
+                return USAGE
+            sys.stderr.write(f"Warning: {WARNING}. Continue? [y/N]: ")
+            sys.stderr.flush()
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                raise MicroosError("aborted; nothing was changed")
+            report = run(confirmed=True)
     except MicroosError as error:
         return report_error(PROGRAM, error)
+    except KeyboardInterrupt:
+        return INTERRUPTED
     finally:
-        _keep_owner(options.data_dir)
-    for line in lines(found):
-        sys.stdout.write(f"{escape_for_terminal(line)}\n")
+        _restore_owner(options.data_dir)
+    _print_lines(_describe_next_steps(report))
     return 0
 
 
-def _keep_owner(folder: Path) -> None:
+def _describe_log(report: RecoveryReport) -> Iterator[str]:
+    yield f"cluster {report.cluster}, epoch {report.epoch}, voters {', '.join(report.voters)}"
+    yield f"This node's log ends at term {report.term}, index {report.index}."
+    if report.unconfirmed:
+        yield f"Its last {report.unconfirmed} entries are kept, although they may be uncommitted."
+    for entry in report.left_out:
+        yield f"Skipping entry {entry.index} ({entry.machine}), which can't be applied: {entry.why}"
+    yield "Recovering from this node may lose:"
+    yield "- changes to config, accounts, policy, events and durable buckets after that index"
+    yield "- in-memory values whose replicas were all on lost nodes or on this one"
+
+
+def _describe_next_steps(report: RecoveryReport) -> Iterator[str]:
+    yield f"Recovered; this node will bootstrap epoch {report.epoch + 1}. Start it now."
+    yield "For each node that won't return, run `microos ring force-remove ID`."
+    yield "`microos ring show` lists the IDs of all replica owners. The former members were:"
+    yield from (f"  {node_id}  {name}" for node_id, name in report.others)
+    yield f"The old log was saved as epoch-{report.epoch}-*; delete it once the cluster is healthy."
+
+
+def _print_lines(lines: Iterable[str]) -> None:
+    sys.stdout.writelines(f"{escape_for_terminal(line)}\n" for line in lines)
+    sys.stdout.flush()
+
+
+def _restore_owner(folder: Path) -> None:
     """Give files of root to the owner of the directory, because root often runs this command."""
     owner = folder.stat()
     for path in folder.rglob("*") if os.geteuid() == 0 else ():

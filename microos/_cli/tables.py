@@ -12,21 +12,23 @@ from rich.text import Text
 
 from microos._telemetry.log_record import escape_for_terminal
 
-WIDTH = 200
-"""Width of a table that is not printed to a terminal [columns]."""
-
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table with these column headings and rows."""
+    """Print a table. Only a terminal wraps cells; a pipe gets exactly one full line per row."""
+    cells = [[_cell(value) for value in row] for row in rows]
+    if not sys.stdout.isatty():
+        lines = [columns, *([cell.replace("\n    ", "\\n") for cell in row] for row in cells)]
+        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        for line in lines:
+            sys.stdout.write("  ".join(map(str.ljust, line, widths)).rstrip() + "\n")
+        sys.stdout.flush()
+        return
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
         table.add_column(column, overflow="fold")
-    for row in rows:
-        table.add_row(*(_cell(value) for value in row))
-    console = Console()
-    if not console.is_terminal:
-        console = Console(width=WIDTH)
-    console.print(table)
+    for row in cells:
+        table.add_row(*map(Text, row))  # rich would parse brackets in a plain string as markup.
+    Console().print(table)
 
 
 class LiveScreen(Live):
@@ -54,6 +56,5 @@ def _cell(value: object) -> str:
             text = " ".join(str(item) for item in value)
         case _:
             text = str(value)
-    # Names and labels come from other nodes. Their control characters could command the terminal,
-    # and rich would read brackets as markup.
-    return escape_for_terminal(text).replace("[", "\\[")
+    # Names and labels come from other nodes, so they could contain terminal escape sequences.
+    return escape_for_terminal(text)

@@ -5,7 +5,6 @@ This is the only module that imports click.
 
 from __future__ import annotations
 
-import math
 import os
 import sys
 from contextlib import suppress
@@ -17,13 +16,14 @@ import click as click  # Re-exported for the commands.
 import msgspec
 
 from microos._admin.client import ControlClient
-from microos._admin.output import Output, StderrNotice, TextTable, render_by_shape
+from microos._admin.output import Output, StderrNotice, TextTable, missing_notice, render_by_shape
+from microos._admin.parameters import parse_duration
 from microos._admin.registry import REQUIRED, operations
 from microos._base.types import DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
 from microos._security.keyring import Keyring, parse_keys
 from microos._telemetry.log_record import escape_for_terminal
-from microos.errors import UnavailableError
+from microos.errors import MicroosError, UnavailableError
 
 TIMEOUT = 5.0
 SECRET = "microos.secret"
@@ -71,8 +71,19 @@ class CommandTarget(NamedTuple):
                 self.render(name, item, **arguments)
 
     def render(self, name: str, result: Any, /, **arguments: Any) -> None:
-        """Print a result as its operation declares."""
-        show, arguments = operations()[name].show or render_by_shape, defaults(name) | arguments
+        """Print a result in the format that its operation declares.
+
+        Raises:
+            MicroosError: If the result shows that the requested item doesn't exist.
+        """
+        operation, arguments = operations()[name], defaults(name) | arguments
+        show = operation.show or render_by_shape
+        if operation.not_found and (message := operation.not_found(result, arguments)):
+            if self.as_json:
+                print_json(result)
+            if isinstance(result, dict):
+                write(missing_notice(result.get("missing", ())))
+            raise MicroosError(message)
         if isinstance(show, str):
             self.show(result, show.format_map(arguments | result))
         elif self.as_json:
@@ -126,18 +137,35 @@ def write(output: Output) -> None:
         previous = part
 
 
-class Seconds(click.FloatRange):
-    """A number of seconds within a range. The range alone would accept `nan`."""
+class Duration(click.FloatRange):
+    """A duration such as `500ms`, `5m`, `1h` or a number of seconds, within a range."""
 
-    name = "number of seconds"
+    name = "duration"
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        seconds = float(super().convert(value, param, ctx))
-        if math.isnan(seconds):
-            self.fail(f"{value!r} is not a number of seconds.", param, ctx)
+        try:
+            seconds = parse_duration(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if self.min is not None and (seconds <= self.min if self.min_open else seconds < self.min):
+            bound = "more than" if self.min_open else "at least"
+            self.fail(f"expected {bound} {format_duration(self.min)}, got {value!r}", param, ctx)
+        if self.max is not None and seconds > self.max:
+            self.fail(f"expected at most {format_duration(self.max)}, got {value!r}", param, ctx)
         return seconds
+
+    def _describe_range(self) -> str:
+        return ""  # click would show the bounds in the help, as unitless numbers.
+
+
+def format_duration(seconds: float) -> str:
+    """Return a duration in the largest unit that represents it exactly."""
+    for unit, size in (("d", 86_400), ("h", 3600), ("m", 60)):
+        if seconds and seconds % size == 0:
+            return f"{seconds // size:.0f}{unit}"
+    return f"{seconds:.15g}s"
 
 
 def address_type(text: str) -> str:
@@ -155,46 +183,63 @@ def address_type(text: str) -> str:
     return ",".join(found)
 
 
-def node_options() -> list[click.Parameter]:
-    """Return the options of every command that talks to a node: the fields of `CommandTarget`."""
+def global_options(*, inert: bool = False) -> list[click.Option]:
+    """Return the options that every command accepts, which become a `CommandTarget`.
+
+    Args:
+        inert: Accept the options but ignore them, for commands that don't connect to a node.
+    """
+
+    def option(*names: str, help: str, metavar: str = "", **settings: Any) -> click.Option:
+        if inert:
+            settings = {"expose_value": False}
+        if not metavar:
+            return click.Option(names, is_flag=True, help=help, **settings)
+        return click.Option(names, metavar=metavar, help=help, **settings)
+
     return [
-        click.Option(
-            ["--node"],
+        option(
+            "--node",
             metavar="HOST:PORT",
             type=address_type,
             envvar="MICROOS_NODE",
             default="",
-            help="Node to ask, or the path of its data directory; any node of the cluster will do. "
-            "Separate several by commas. Also MICROOS_NODE. Default: your own node on this "
-            f"machine, or else {DEFAULT_NODE}.",
+            help="Address or data directory of the node to connect to, or a comma-separated list "
+            f"to try in order. Default: $MICROOS_NODE, your local node, or {DEFAULT_NODE}.",
         ),
-        click.Option(
-            ["--cluster"],
+        option(
+            "--cluster",
             metavar="LABEL",
             envvar="MICROOS_CLUSTER",
             default="local",
-            show_default=True,
-            help="Label of the cluster. Also MICROOS_CLUSTER.",
+            help="Cluster label. Default: $MICROOS_CLUSTER, or local.",
         ),
-        click.Option(
-            ["--timeout"],
-            metavar="SECONDS",
-            type=Seconds(min=0.0, max=86_400.0, min_open=True),
+        option(
+            "--timeout",
+            metavar="DURATION",
+            type=Duration(min=0.0, max=86_400.0, min_open=True),
             envvar="MICROOS_TIMEOUT",
             default=TIMEOUT,
-            show_default=True,
-            help="Longest wait for an answer. Also MICROOS_TIMEOUT.",
+            help=f"How long to wait for a response. Default: $MICROOS_TIMEOUT, or {TIMEOUT:g}s.",
         ),
-        click.Option(
-            ["--secret-file"],
+        option(
+            "--secret-file",
             metavar="FILE",
             callback=_keep_secret,
             expose_value=False,
             is_eager=True,
-            help="File with the cluster secret, if the cluster has one. Also MICROOS_SECRET.",
+            help="Read the cluster secret from FILE instead of $MICROOS_SECRET.",
         ),
-        click.Option(["--json", "as_json"], is_flag=True, help="Print JSON, one value per line."),
+        option("--json", "as_json", help="Print JSON, one value per line."),
     ]
+
+
+def confirm(warning: str) -> None:
+    """Ask the user to confirm a destructive action, and raise unless they do."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise click.UsageError(f"{warning}; pass --yes to confirm")
+    if not click.confirm(f"Warning: {escape_for_terminal(warning)}. Continue?", err=True):
+        raise MicroosError("aborted; nothing was changed")
 
 
 def _keep_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:

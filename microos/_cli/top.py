@@ -23,7 +23,7 @@ import msgspec
 
 from microos._admin.cluster_view import CallRates, TrafficSummary, rates_of
 from microos._cli.signals import signal_handlers
-from microos._cli.tables import WIDTH, LiveScreen
+from microos._cli.tables import LiveScreen
 from microos._cli.target import CommandTarget
 from microos._telemetry.log_record import escape_for_terminal
 from microos.metrics._traffic import PERIODS, CallSeries, Reports
@@ -70,7 +70,7 @@ def top(target: CommandTarget, *, once: bool) -> None:
     screen = LiveScreen()
     if target.as_json or once or not (sys.stdin.isatty() and screen.is_supported):
         found = fetch_statistics(target)
-        width = screen.console.width if sys.stdout.isatty() else WIDTH
+        width = screen.console.width if sys.stdout.isatty() else sys.maxsize
         target.show(found, "\n".join(format_tables(found, None, width)))
         return
     sort: int | None = None

@@ -191,7 +191,7 @@ class Timer:
         1
     """
 
-    __slots__ = ("_started", "_series")
+    __slots__ = ("_series", "_started")
 
     def __init__(self, series: HistogramSeries) -> None:
         self._series = series

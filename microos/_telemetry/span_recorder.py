@@ -403,6 +403,10 @@ class SpanRecorder:
             for span in [span for span in spans if span._trace.id == id]:
                 spans.remove(span)
 
+    def trace_ids(self) -> set[str]:
+        """Return the IDs of the traces that have spans in memory."""
+        return {id.hex() for ids, _ in self._all_blocks() for id in ids}
+
     def first_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
         """Return the most recent root spans of requests, newest first.
 

@@ -194,6 +194,32 @@ class Config(Handle):
         require_seconds("timeout", timeout)
         return await in_node(self._values.check(name, _encoded(name, value), timeout))
 
+    async def _check_write(
+        self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
+    ) -> tuple[ConfigErrorDetail, ...]:
+        """Return the validation errors that `set` would cause in running services.
+
+        Errors that the document already has in unrelated fields are left out, so that they don't
+        block other changes. This raises the errors of `set` that the local replica can predict.
+        """
+        data = _encoded(path, value)
+        command = self._cluster.build_command(path, data, DEFAULT, if_version, "", secret)
+        current = self._cluster.machine.get(DEFAULT, command.name)
+        proposed = self._cluster.machine.preview(command)
+        assert proposed is not None
+        errors = await self._values.check(command.name, proposed, timeout / 2)
+        if not errors:
+            return ()
+        document = current.document if current else _encoded(path, {})
+        existing = await self._values.check(command.name, document, timeout / 2)
+        changed = [command.name.partition("@")[0], *path.split(".")[1:]]
+
+        def overlaps(error: ConfigErrorDetail) -> bool:
+            fields = error.path.partition("[")[0].split(".")
+            return all(a == b for a, b in zip(fields, changed, strict=False))
+
+        return tuple(error for error in errors if error not in existing or overlaps(error))
+
     # Changes to the cluster's documents.
 
     @in_caller

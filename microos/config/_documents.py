@@ -109,25 +109,35 @@ class ClusterDocuments:
         secret: bool = False,
     ) -> int:
         """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
+        command = self.build_command(path, data, namespace, if_version, reason, secret)
+        require_seconds("timeout", timeout)
+        with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
+            return (await self._kernel.log.execute(ConfigMachine, command, timeout=timeout)).version
+
+    def build_command(
+        self,
+        path: str,
+        data: bytes | None,
+        namespace: str,
+        if_version: int | None,
+        reason: str,
+        secret: bool,
+    ) -> PutDocument | PatchDocument | DeleteDocument:
+        """Validate and authorize a write, and return its command for the Raft log."""
         name, *fields = parse_path(path)
         if data is not None:
             self.protect_secrets(path, data, namespace, is_secret=secret)
             data = self._encrypt(path, data) if secret else data
         self.require("config.write", namespace, name)
-        require_seconds("timeout", timeout)
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, found {if_version!r}")
         require_str("reason", reason)
         about = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
-        command: PutDocument | PatchDocument | DeleteDocument
         if data is None:
-            command = DeleteDocument(namespace, name, tuple(fields), *about)
-        elif fields:
-            command = PatchDocument(namespace, name, tuple(fields), data, *about)
-        else:
-            command = PutDocument(namespace, name, data, *about)
-        with self._kernel.telemetry.recorder.span("config", f"change {name}"):
-            return (await self._kernel.log.execute(ConfigMachine, command, timeout=timeout)).version
+            return DeleteDocument(namespace, name, tuple(fields), *about)
+        if fields:
+            return PatchDocument(namespace, name, tuple(fields), data, *about)
+        return PutDocument(namespace, name, data, *about)
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
         """Return the encoded value that `path` had in a version, or None if it had none.

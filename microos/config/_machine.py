@@ -191,6 +191,13 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         """Return a document, or None if it does not exist."""
         return self._documents.get((namespace, name))
 
+    def preview(self, command: ConfigCommand) -> bytes | None:
+        """Return the document that `command` would produce, without applying it."""
+        _validate(command)
+        current = self.get(command.namespace, command.name)
+        _expect(command, current, self.version_of(command.namespace, command.name))
+        return _wanted(command, current)
+
     def version_of(self, namespace: str, name: str) -> Version:
         """Return the number of changes of a document, including deletes; 0 if it never existed."""
         return self._known((namespace, name)).version

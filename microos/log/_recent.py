@@ -109,7 +109,7 @@ class RecentLines:
                 line
                 for line in lines
                 if line.time > after
-                and query.trace in ("", line.trace)
+                and line.trace.startswith(query.trace)
                 and (not query.text or query.text in f"{line.text} {line.fields} {line.traceback}")
             ),
             query.limit,

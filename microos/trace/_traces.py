@@ -53,6 +53,9 @@ LIST = "microos.traces.list"
 SEARCH = "microos.traces.search"
 """The internal endpoint that returns the traces that match a `TraceQuery`."""
 
+MATCH_ENDPOINT = "microos.traces.match"
+"""The endpoint at which every node returns the trace IDs that start with a prefix."""
+
 FORGET = "microos.traces.forget"
 """The internal endpoint that deletes a trace from a node's memory."""
 
@@ -178,6 +181,7 @@ class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
 
 _Id = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _decode_id: Decoder[str] = Decoder(_Id)
+_decode_prefix: Decoder[str] = Decoder(str)
 _decode_ids: Decoder[list[str]] = Decoder(list[_Id])
 _decode_keep: Decoder[dict[str, list[Span]]] = Decoder(dict[_Id, list[Span]])
 _decode_summary: Decoder[TraceSummary] = Decoder(TraceSummary)
@@ -225,6 +229,7 @@ class Traces(Handle):
         """Exporters that receive every trace that this node stores."""
         kernel.calls.serve(SPANS, self._handle_spans)
         kernel.calls.serve(SEARCH, self._handle_search)
+        kernel.calls.serve(MATCH_ENDPOINT, self._serve_match)
         kernel.calls.serve(FORGET, self._handle_delete)
         kernel.calls.serve_inline(KEEP, self._handle_store)
         kernel.calls.serve_inline(LIST, self._handle_index)
@@ -329,6 +334,20 @@ class Traces(Handle):
         self._index.pop(id, None)
         self._recorder.forget(id)
         return encode(None)
+
+    async def _ids_with_prefix(self, prefix: str, timeout: float) -> list[str]:
+        """Return the IDs of the traces, stored or still in memory, that start with `prefix`."""
+        responses, _ = await call_all(
+            self._kernel, MATCH_ENDPOINT, encode(prefix), list[str], timeout
+        )
+        return sorted({id for ids in responses.values() for id in ids})
+
+    async def _serve_match(self, call: IncomingCall) -> bytes:
+        prefix = _decode_prefix(call.body)
+        known = {*self._index, *self._recorder.trace_ids()}
+        return encode(
+            sorted(id for id in known if id.startswith(prefix))[: limits.TRACE_RESULTS_MAX]
+        )
 
     async def _collect(self, ids: list[str], timeout: float) -> tuple[list[Span], tuple[str, ...]]:
         responses, missing = await call_all(self._kernel, SPANS, encode(ids), list[Span], timeout)

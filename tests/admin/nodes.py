@@ -104,12 +104,12 @@ class FakeConfig:
         await self._ask(timeout)
         return self.read(path)
 
-    async def check(
-        self, name: str, value: Any, *, timeout: float
+    async def _check_write(
+        self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
     ) -> tuple[ConfigErrorDetail, ...]:
-        """Refuse a limit that is no number."""
-        is_wrong = name == "limit" and isinstance(value, str)
-        return (ConfigErrorDetail(name, "is no number"),) if is_wrong else ()
+        """Reject a limit that isn't a number."""
+        is_invalid = path == "limit" and isinstance(value, str)
+        return (ConfigErrorDetail(path, "expected a number"),) if is_invalid else ()
 
     def paths(self) -> tuple[str, ...]:
         return tuple(sorted(self.states))

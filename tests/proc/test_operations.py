@@ -141,7 +141,7 @@ def test_a_cluster_continues_without_its_majority(nodes: Processes) -> None:
     assert (running.returncode, running.stdout) == (1, "")
     assert "is in use by process" in running.stderr
     assert "Nothing was changed" in shown
-    assert "Epoch 2 begins with this node" in shown
+    assert "this node will bootstrap epoch 2" in shown
     b.start()
     eventually(lambda: a.set("orders", 2) == 2, "the config can be changed again")
     eventually(lambda: b.read("orders")["value"] == 2, "a new node has joined")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from microos._admin.output import Acknowledged, Output, local_time, project, table
-from microos._admin.parameters import DURATION, HIDDEN, CliSyntax, Ttl
+from microos._admin.parameters import HIDDEN, CliSyntax, Ttl
 from microos._admin.registry import GROUPS, Arguments, operation
 from microos._base import limits
 from microos._security.access import ADMIN, Actor, Identity, actor
@@ -174,14 +174,25 @@ async def enable(node: Node, name: AccountName, *, timeout: float) -> AccountCha
     return AccountChanged(name)
 
 
-@operation("account.delete", scope=ADMIN, show="{name} is deleted")
+@operation(
+    "account.delete",
+    scope=ADMIN,
+    confirm="account {name} will be deleted and its tokens revoked",
+    show="{name} is deleted",
+)
 async def delete(node: Node, name: AccountName, *, timeout: float) -> AccountChanged:
     """Delete an account, and end its tokens."""
     await node.auth.accounts.delete(name, timeout=timeout)
     return AccountChanged(name)
 
 
-@operation("account.recover", scope="", mutates=True, show="{secret}")
+@operation(
+    "account.recover",
+    scope="",
+    mutates=True,
+    confirm="account {name} will get a new secret and the admin scope",
+    show="{secret}",
+)
 async def recover(
     node: Node,
     name: AccountName,
@@ -208,7 +219,7 @@ async def issue(
     *,
     secret: Annotated[Secret, CliSyntax(prompt="Secret")],
     scopes: Scopes | None = None,
-    ttl: Annotated[Ttl, DURATION] | None = None,
+    ttl: Ttl | None = None,
     audience: Annotated[Strings, CliSyntax(metavar="SERVICE")] = (),
 ) -> TokenIssued:
     """Ask for the secret of ACCOUNT, and print a token.
@@ -246,7 +257,13 @@ async def show(node: Node, *, token: TokenText) -> TokenClaims:
     return project(TokenClaims, identity, account=identity.name, scopes=scopes, audience=audience)
 
 
-@operation("token.revoke", scope="", mutates=True, show="the token is revoked")
+@operation(
+    "token.revoke",
+    scope="",
+    mutates=True,
+    confirm="the token and the other tokens of its login will be revoked",
+    show="the token is revoked",
+)
 async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledged:
     """Ask for a token, and end it with the rest of its login. A refresh token will do as well.
 

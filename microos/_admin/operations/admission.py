@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 
 from microos._admin.output import Acknowledged, table, time_cell
-from microos._admin.parameters import DURATION, WAIT_MAX, CliSyntax, MemberName, ServiceName
+from microos._admin.parameters import WAIT_MAX, CliSyntax, MemberName, ServiceName
 from microos._admin.registry import GROUPS, operation
 from microos._base import limits
 from microos._security.access import ADMIN
@@ -63,7 +63,7 @@ async def create_token(
         Meta(max_length=limits.SERVICES_PER_NODE),
         CliSyntax("--service", "NAME"),
     ] = (),
-    ttl: Annotated[float, Meta(ge=1.0, le=WAIT_MAX), DURATION] = 3600.0,
+    ttl: Annotated[float, Meta(ge=1.0, le=WAIT_MAX)] = 3600.0,
     uses: Annotated[int, Meta(ge=1, le=limits.REGISTERED_MAX)] = 1,
     timeout: float,
 ) -> JoinTokenCreated:
@@ -83,7 +83,12 @@ async def create_token(
     return JoinTokenCreated(token)
 
 
-@operation("cluster.revoke", scope=ADMIN, show="{member} is revoked")
+@operation(
+    "cluster.revoke",
+    scope=ADMIN,
+    confirm="{member} will be permanently revoked and can never rejoin",
+    show="{member} is revoked",
+)
 async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRevoked:
     """Exclude the machine of MEMBER for good, even if it returns with its disk.
 

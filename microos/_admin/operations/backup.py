@@ -48,7 +48,7 @@ async def backup(
 
 
 # The client uploads a backup in parts, so that the node buffers data only for authorized accounts.
-@operation("restore", scope=ADMIN, confirm="the present data of the cluster are replaced")
+@operation("restore", scope=ADMIN, confirm="the cluster's current data will be overwritten")
 async def restore(
     node: Node,
     *,

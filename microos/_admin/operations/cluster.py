@@ -176,7 +176,12 @@ async def console(node: Node) -> ConsoleAccess:
 
 # This is a stream so that heartbeats keep the client waiting for as long as the handover takes.
 @operation(
-    "leave", scope="node:write", before_join=True, mutates=False, show="{node} has left the cluster"
+    "leave",
+    scope="node:write",
+    before_join=True,
+    mutates=False,
+    confirm="the node at {node} will permanently leave the cluster",
+    show="{node} has left the cluster",
 )
 async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     """Remove the node from the cluster for good. Its `microos-node` process then exits.

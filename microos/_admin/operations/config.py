@@ -15,6 +15,7 @@ from microos._admin.output import (
     Output,
     StderrNotice,
     TextTable,
+    if_empty,
     project,
     table,
     time_cell,
@@ -77,6 +78,8 @@ class ConfigWritten(Struct, omit_defaults=True):
     """The layer whose value this node uses instead."""
     errors: tuple[ConfigErrorDetail, ...] = ()
     """The fields that running applications reject."""
+    dry_run: bool = False
+    """Whether the value was only validated. If so, `version` is the current version."""
 
 
 @operation("config.list", scope="config:read", show=lambda names, _: names)
@@ -143,7 +146,10 @@ async def watch(
 
 def _show_written(written: Any, _: Arguments) -> Output:
     path = written["path"]
-    yield f"{path} is at version {written['version']}"
+    if written.get("dry_run"):
+        yield f"{path} would be set (dry run)"
+    else:
+        yield f"{path} is at version {written['version']}"
     if layer := written.get("overridden_by"):
         yield StderrNotice(
             f"the node that answered still uses the value of its {layer}; see "
@@ -165,6 +171,8 @@ async def set_value(
     if_version: Version | None = None,
     reason: Reason = "",
     secret: bool = False,
+    dry_run: bool = False,
+    force: bool = False,
     caller: AdminCaller,
 ) -> ConfigWritten:
     """Set the value at PATH. VALUE is JSON, so a text needs double quotes.
@@ -193,23 +201,38 @@ async def set_value(
     config, deadline = node.config, caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
         value = await restore_stored_types(node, path, value)
-    version = await config.set(
-        path, value, if_version=if_version, reason=reason, secret=secret, timeout=caller.timeout
+    check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
+    errors = await config._check_write(
+        path, value, if_version=if_version, secret=secret, timeout=check_timeout
     )
-    written = ConfigWritten(path, version)
-    with suppress(MicroosError):  # The value is set, even if this account may not read it.
+    if errors and not force:
+        problems = "; ".join(f"{each.path}: {each.message}" for each in errors)
+        raise RejectedError(
+            f"running services would reject this value ({problems}); nothing was changed; correct "
+            "the value, or pass --force to store it anyway",
+            details=[{"path": each.path, "message": each.message} for each in errors],
+        )
+    written = ConfigWritten(path, 0, errors=errors, dry_run=dry_run)
+    if not dry_run:
+        timeout = max(0.0, deadline - caller.clock.now())
+        written.version = await config.set(
+            path, value, if_version=if_version, reason=reason, secret=secret, timeout=timeout
+        )
+    with suppress(MicroosError):  # An account may be allowed to write a value but not to read it.
+        if dry_run:
+            written.version = config.read(path, secrets="masked").version
         for source in config.sources(path):
             if source.layer in ("environment", "override") and source.value is not None:
                 written.overridden_by = source.layer  # The last layer wins.
-        name = path.partition(".")[0]
-        document = config.read(name, secrets="sealed").value
-        left = min(CHECK_TIMEOUT, deadline - caller.clock.now())
-        written.errors = tuple(await config.check(name, document, timeout=left))
     return written
 
 
 @operation(
-    "config.delete", scope="config:write", http="DELETE /config/{path}", show="{path} is deleted"
+    "config.delete",
+    scope="config:write",
+    http="DELETE /config/{path}",
+    confirm="config {path} will be deleted on all nodes",
+    show="{path} is deleted",
 )
 async def delete(
     node: Node,
@@ -232,6 +255,7 @@ async def delete(
 @operation(
     "config.history",
     scope="config:read",
+    not_found=if_empty("no history found for config {name!r}"),
     show=table(
         "version time author deleted reason",
         time=time_cell("time"),
@@ -359,7 +383,12 @@ def _show_sources(sources: Any, arguments: Arguments) -> Output:
     yield TextTable(sources, f"layer name {details}")
 
 
-@operation("config.sources", scope="config:read", show=_show_sources)
+def _unset_path(sources: Any, arguments: Arguments) -> str:
+    is_unset = arguments["path"] and all(source["value"] is None for source in sources)
+    return f"config {arguments['path']!r} not found in any source" if is_unset else ""
+
+
+@operation("config.sources", scope="config:read", not_found=_unset_path, show=_show_sources)
 async def sources(
     node: Node, path: Annotated[Name, CliSyntax(complete="documents")] = ""
 ) -> list[ConfigSource]:

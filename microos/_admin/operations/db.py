@@ -16,7 +16,7 @@ from microos._admin.cluster_view import (
     health_of,
     rates_of,
 )
-from microos._admin.output import json_text, table, value_only
+from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, AdminCaller, operation, view
 from microos._base import limits
@@ -89,7 +89,11 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
 
 
 @operation(
-    "db.read", scope="db:read", http="GET /databases/{database}/{table}/{id:path}", show=value_only
+    "db.read",
+    scope="db:read",
+    http="GET /databases/{database}/{table}/{id:path}",
+    show=value_only,
+    not_found=if_empty("record {id!r} not found in table {table!r}"),
 )
 async def read(
     node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
@@ -195,6 +199,7 @@ async def put(
     "db.delete",
     scope="db:write",
     http="DELETE /databases/{database}/{table}/{id:path}",
+    confirm="record {id} will be deleted from {table}",
     show="{table} {id} is deleted",
 )
 async def delete(
@@ -215,7 +220,12 @@ async def delete(
     return RecordDeleted(id)
 
 
-@operation("db.deregister", scope="db:write", show="{database} can be another database now")
+@operation(
+    "db.deregister",
+    scope="db:write",
+    confirm="the name {database} will be released for a different database",
+    show="{database} can be another database now",
+)
 async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
     """Let nodes serve another database as DATABASE, because the present one is gone for good."""
     await node.db.forget(database, timeout=timeout)

@@ -17,7 +17,6 @@ from microos._admin.parameters import (
     CliSyntax,
     Json,
     UnixTime,
-    parse_duration,
     parse_label,
 )
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
@@ -298,6 +297,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
     "event.delete_group",
     scope="event:write",
     http="DELETE /groups/{group}",
+    confirm="consumer group {group} and its offsets will be deleted",
     show="{group} is deleted",
 )
 async def delete_group(
@@ -326,14 +326,18 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
         yield f"{topic} has a quota of {_format_size(size)}"
 
 
-@operation("event.retention", scope="event:write", http="PUT /retention", show=_show_retention)
+@operation(
+    "event.retention",
+    scope="event:write",
+    http="PUT /retention",
+    confirm="events beyond the new limits will be deleted",
+    confirm_if=lambda given: given["seconds"] is not None or given["size"] is not None,
+    show=_show_retention,
+)
 async def set_retention(
     node: Node,
     *,
-    seconds: Annotated[
-        float, Meta(ge=0.0, le=WAIT_MAX), CliSyntax("--max-age", "DURATION", parse_duration)
-    ]
-    | None = None,
+    seconds: Annotated[float, Meta(ge=0.0, le=WAIT_MAX), CliSyntax("--max-age")] | None = None,
     size: Size | None = None,
     quotas: Annotated[Mapping[str, Size], CliSyntax("--quota", "TOPIC=SIZE", _parse_quota)] = {},
     timeout: float,

@@ -100,7 +100,12 @@ async def scan(
     scope="kv:read",
     http="GET /store/{bucket}/{key:path}",
     is_absent=lambda state: state.version == "0",
-    show=lambda state, arguments: [] if state["version"] == "0" else value_only(state, arguments),
+    not_found=lambda state, _: (
+        f"key {state['key']!r} not found in bucket {state['bucket']!r}"
+        if state["version"] == "0"
+        else ""
+    ),
+    show=value_only,
 )
 async def get(
     node: Node, bucket: BucketName, key: Key, *, one: bool = False, timeout: float
@@ -204,6 +209,7 @@ async def increment(
     "kv.delete",
     scope="kv:write",
     http="DELETE /store/{bucket}/{key:path}",
+    confirm="key {key} will be deleted from {bucket}",
     show=WRITTEN,
     check=_check_condition,
 )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from microos._admin.output import table, time_cell
+from microos._admin.output import if_empty, table, time_cell
 from microos._admin.parameters import HIDDEN, CliSyntax, Ttl
 from microos._admin.registry import AdminCaller, operation
 from microos._base import limits
@@ -71,6 +71,7 @@ async def hold(
     scope="lock:read",
     http="GET /locks",
     local=True,
+    not_found=if_empty("lock {name!r} is not held", only_with="name"),
     show=table("namespace name node since waiters token", since=time_cell("since")),
 )
 async def owners(node: Node, name: LockName = "") -> list[LockOwner]:

@@ -174,7 +174,12 @@ async def deny(
     return project(RuleAdded, rule, text=str(rule))
 
 
-@operation("policy.remove", scope=ADMIN, show="rule {number} is removed")
+@operation(
+    "policy.remove",
+    scope=ADMIN,
+    confirm="rule {number} will be removed",
+    show="rule {number} is removed",
+)
 async def remove(node: Node, number: Annotated[int, Meta(ge=1)], *, timeout: float) -> RuleRemoved:
     """Remove the rule with this NUMBER."""
     await node.auth.policy.remove_rule(number, timeout=timeout)

@@ -127,8 +127,8 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
 @operation(
     "ring.force_remove",
     scope="ring:write",
-    confirm="data stored only on {member} may be lost for good",
-    show="{member} was declared gone; owners removed: {owners}",
+    confirm="data stored only on {member} will be permanently lost",
+    show="{member} removed from the ring (replica owners removed: {owners})",
 )
 async def force_remove(node: Node, member: MemberName, *, timeout: float) -> OwnersRemoved:
     """Declare that the dead node DEAD (a name or an id) will never come back with its data.

@@ -14,6 +14,7 @@ from microos._admin.output import (
     Renderer,
     StderrNotice,
     TextTable,
+    if_empty,
     json_text,
     missing_notice,
     project,
@@ -22,6 +23,7 @@ from microos._admin.output import (
 )
 from microos._admin.parameters import CliSyntax, EndpointName, Json, ServiceName, UnixTime
 from microos._admin.registry import Arguments, operation
+from microos._admin.short_ids import NODE_ID
 from microos._base import limits
 from microos.errors import RejectedError
 
@@ -107,6 +109,7 @@ async def services(node: Node) -> list[ServiceSummary]:
     "instances",
     scope="service:read",
     command=None,
+    not_found=if_empty("no instance of service {service!r} found"),
     show=_catalog("service version address state health name endpoints labels"),
 )
 async def instances(node: Node, service: ServiceName) -> list[InstanceStatus]:
@@ -188,7 +191,7 @@ async def call(
     arguments: Annotated[tuple[Json, ...], CliSyntax(metavar="ARGUMENT")] = (),
     *,
     idempotent: bool = False,
-    on: Annotated[str, CliSyntax(metavar="NAME", complete="members")] | None = None,
+    on: Annotated[str, CliSyntax(metavar="NODE", complete="members"), NODE_ID] | None = None,
     version: Annotated[str, CliSyntax(metavar="VERSION")] | None = None,
     labels: Annotated[Mapping[str, str], CliSyntax("--label")] = {},
     fallback: Literal["none", "any"] = "none",
@@ -249,13 +252,13 @@ async def split(
     return Acknowledged()
 
 
-def _show_ranking(ranked: Any, arguments: Arguments) -> Output:
-    if not ranked:
-        yield StderrNotice(f"no instance of {arguments['endpoint'].rpartition('.')[0]} is known")
-    yield TextTable(ranked, "node version zone score reasons")
-
-
-@operation("explain", scope="route:read", command=None, show=_show_ranking)
+@operation(
+    "explain",
+    scope="route:read",
+    command=None,
+    not_found=if_empty("no instance found for endpoint {endpoint!r}"),
+    show=table("node version zone score reasons"),
+)
 async def explain(node: Node, endpoint: EndpointName) -> list[Ranked]:
     """List the instances of an endpoint as the router ranks them, with its reasons."""
     return list(node.router.explain(endpoint))

@@ -10,8 +10,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from microos._admin.output import (
     Output,
-    StderrNotice,
     TextTable,
+    if_empty,
     missing_notice,
     project,
     table,
@@ -19,8 +19,10 @@ from microos._admin.output import (
 )
 from microos._admin.parameters import HIDDEN, CliSyntax, ServiceName, UnixTime
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
+from microos._admin.short_ids import NODE_ID, PREFIX, TRACE_ID, unique_id
 from microos._base import limits
 from microos._telemetry.log_record import escape_for_terminal, format_value
+from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -33,9 +35,6 @@ if TYPE_CHECKING:
 GROUPS["log"] = "Change what the programs of the cluster log."
 
 Level = Literal["debug", "info", "warning", "error", "critical"]
-
-ERROR_WIDTH = 60
-"""Tables truncate errors to this many characters."""
 
 
 class LogLevelSet(Struct):
@@ -73,10 +72,11 @@ async def logs(
     node: Node,
     *,
     service: ServiceName = "",
-    on: Annotated[str, HIDDEN] = "",
+    on: Annotated[str, HIDDEN, NODE_ID] = "",
     level: Level = "info",
     text: str = "",
     trace: Annotated[str, CliSyntax(metavar="ID")] = "",
+    since: UnixTime | None = None,
     after: Annotated[Mapping[str, float], HIDDEN] = {},
     limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
     timeout: float,
@@ -95,7 +95,11 @@ async def logs(
         microos logs --service orders --follow
         microos logs --trace 4bf92f3577b34da6a3ce929d0e0e4736
     """
-    return await node.logs.read(
+    if on:
+        on = _member_name(node, on)
+    if since is not None:
+        after = {member.name: since for member in node.members()} | dict(after)
+    page = await node.logs.read(
         service=service,
         node=on,
         level=level,
@@ -105,13 +109,24 @@ async def logs(
         limit=limit,
         timeout=timeout / 2,
     )
+    # A line can outlive the spans of its trace, so a short ID is matched against the lines.
+    if trace:
+        unique_id("trace", trace, (line.trace for line in page.lines))
+    return page
+
+
+def _member_name(node: Node, name_or_id: str) -> str:
+    for member in node.members():
+        if name_or_id in (member.name, member.node_id):
+            return member.name
+    raise RejectedError(f"node {name_or_id!r} not found; `microos members` lists the nodes")
 
 
 @view("logs.tail", "GET /logs/tail", scope="log:read", resource="logs")
 async def tail_logs(
     node: Node,
     service: ServiceName = "",
-    on: str = "",
+    on: Annotated[str, NODE_ID] = "",
     level: Level = "info",
     text: str = "",
     trace: str = "",
@@ -203,7 +218,7 @@ def _show_traces(matches: Any, _: Arguments) -> Output:
         "time id ms name node error",
         time=time_cell("time", "%H:%M:%S"),
         ms=lambda row: f"{row['duration'] * 1000:.1f}",
-        error=lambda row: row.get("error", "")[:ERROR_WIDTH],
+        error=lambda row: row.get("error", ""),
     )
     yield from missing_notice(matches["missing"])
 
@@ -249,10 +264,8 @@ async def search_traces(
     )
 
 
-def _show_trace(trace: Any, arguments: Arguments) -> Output:
+def _show_trace(trace: Any, _: Arguments) -> Output:
     rows = trace["spans"]
-    if not rows:
-        yield StderrNotice(f"no node knows the trace {arguments['id']}; it may be too old")
     # An error passes through all callers, so only its origin is shown.
     passed_on = {row["span"].get("parent") for row in rows if row["span"].get("error")}
     width = max((len(row["span"]["node"]) for row in rows), default=0)
@@ -276,9 +289,10 @@ def _show_trace(trace: Any, arguments: Arguments) -> Output:
     scope="trace:read",
     http="GET /traces/{id}",
     is_absent=lambda trace: not trace.spans,
+    not_found=if_empty("trace {id} not found; it may have expired", field="spans"),
     show=_show_trace,
 )
-async def read_trace(node: Node, id: str, *, timeout: float) -> TraceTree:
+async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float) -> TraceTree:
     """Show what happened for one request, on all nodes that took part in it.
 
     The ID is in the output of `microos traces`, and in log lines.
@@ -288,5 +302,7 @@ async def read_trace(node: Node, id: str, *, timeout: float) -> TraceTree:
     """
     from microos.trace._tree import span_tree
 
+    if PREFIX.fullmatch(id):  # No known ID starts with it.
+        return TraceTree(id, [], ())
     trace = await node.trace.read(id, timeout=timeout / 2)
     return TraceTree(trace.id, span_tree(trace.spans), trace.missing)

@@ -1,0 +1,75 @@
+"""Expansion of abbreviated IDs, such as the eight-digit trace IDs that the console shows.
+
+As in Git, any unique prefix of at least four digits stands for the full ID. A parameter opts in
+with a `ShortId` annotation, and `AdminOperation.invoke` expands its argument on the node, so the
+command line and the HTTP API accept the same abbreviations.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from microos.errors import NoQuorumError, RejectedError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+
+PREFIX = re.compile("[0-9a-f]{4,31}")
+"""An abbreviated ID. A shorter prefix could easily be a mistyped name."""
+
+CANDIDATES_MAX = 5
+"""The number of candidates that the error for an ambiguous prefix lists."""
+
+
+@dataclass(frozen=True)
+class ShortId:
+    """Annotates a parameter that accepts a unique prefix in place of an ID."""
+
+    kind: str
+    find: Callable[[Node, str, float], Awaitable[Iterable[str]]]
+    """Returns the IDs that start with a prefix, given the node, the prefix and a timeout."""
+
+    async def expand(self, node: Node, given: str | None, timeout: float) -> str | None:
+        """Return the full ID, or `given` unchanged if it isn't a prefix of any known ID.
+
+        Raises:
+            RejectedError: If several IDs start with the prefix.
+        """
+        if given is None or not PREFIX.fullmatch(given):
+            return given
+        return unique_id(self.kind, given, await self.find(node, given, timeout))
+
+
+def unique_id(kind: str, prefix: str, matches: Iterable[str]) -> str:
+    """Return the only match, or `prefix` if there is none. Several matches are an error."""
+    ids = sorted(set(matches))
+    if len(ids) > 1:
+        listed = ", ".join(ids[:CANDIDATES_MAX]) + (", ..." if len(ids) > CANDIDATES_MAX else "")
+        raise RejectedError(
+            f"{kind} ID {prefix!r} is ambiguous; it matches {listed}; give more digits"
+        )
+    return ids[0] if ids else prefix
+
+
+async def _find_nodes(node: Node, prefix: str, timeout: float) -> list[str]:
+    # A node that has dropped out of the member list may still own slots or be admitted.
+    names = {str(each.node_id): each.name for each in node.members()}
+    names |= {each.node: each.name for each in node.auth.cluster.machines()}
+    if prefix in names.values():
+        return []  # A name takes precedence over an ID.
+    ids = list(names)
+    with suppress(NoQuorumError):
+        ids += [owner.node_id for owner in node.kv._ring().holdings]
+    return [each for each in ids if each.startswith(prefix)]
+
+
+async def _find_traces(node: Node, prefix: str, timeout: float) -> list[str]:
+    return await node.trace._ids_with_prefix(prefix, timeout)
+
+
+NODE_ID = ShortId("node", _find_nodes)
+TRACE_ID = ShortId("trace", _find_traces)

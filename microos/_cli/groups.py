@@ -1,0 +1,104 @@
+"""Command groups: their sectioned help, and global options in front of a subcommand."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from microos._cli.target import click, global_options
+
+SECTIONS = {
+    "": {
+        "Cluster": "overview status members doctor top console ring leave",
+        "Services": "services health schema call route",
+        "Data": "config kv db",
+        "Messaging": "publish subscribe event",
+        "Coordination": "lock leader locks",
+        "Observability": "logs log metrics traces trace",
+        "Security": "account token policy audit cluster keygen",
+        "Backup": "backup restore",
+        "Shell": "completion",
+    },
+    "account": {"Read": "list", "Write": "create update disable enable delete recover"},
+    "cluster": {"Machine": "list token revoke", "Key": "rotate secret"},
+    "config": {
+        "Read": "list get watch sources",
+        "Write": "set delete",
+        "History": "history diff audit rollback",
+    },
+    "db": {"Read": "list read search count", "Write": "put delete deregister"},
+    "event": {
+        "Event": "publish tail search chain",
+        "Consumer group": "groups retry delete-group",
+        "Storage": "retention",
+    },
+    "kv": {"Read": "list get scan watch", "Write": "put incr delete"},
+    "log": {"Write": "level"},
+    "policy": {"Read": "list explain denials", "Write": "allow deny remove mode"},
+    "ring": {"Read": "show", "Write": "force-remove"},
+    "token": {"Token": "issue show revoke", "Key": "rotate"},
+}
+"""For each group, the headings of its help and the commands listed under each heading."""
+
+
+class Command(click.Command):
+    """A command whose help lists its own options separately from the global ones."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        shared = {each.help for each in global_options()}
+        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Global options": []}
+        for parameter in self.get_params(ctx):
+            if isinstance(parameter, click.Option) and (record := parameter.get_help_record(ctx)):
+                sections["Global options" if parameter.help in shared else "Options"].append(record)
+        for title, records in sections.items():
+            if records:
+                with formatter.section(title):
+                    formatter.write_dl(records)
+
+
+class CommandGroup(Command, click.Group):
+    """A group that accepts the global options and passes them on to its subcommand.
+
+    Args:
+        words: The words that name the group, such as `config`. Empty for `microos` itself.
+        default: The subcommand to run if none is given.
+    """
+
+    def __init__(self, *args: Any, words: str = "", default: str = "", **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.params += global_options(inert=True)
+        self._words = words
+        self._default = default
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # Moving the options behind the subcommand means that only the innermost command parses
+        # them, so their position can't change their meaning and the last occurrence wins.
+        is_flag = {each.opts[0]: each.is_flag for each in global_options()}
+        end = 0
+        while end < len(args) and (name := args[end].partition("=")[0]) in is_flag:
+            end += 1 if is_flag[name] or "=" in args[end] else 2
+        options, rest = args[:end], args[end:]
+        if not rest and end == len(args) and self._default and not ctx.resilient_parsing:
+            rest = [self._default]
+        if rest and not rest[0].startswith("-"):
+            args = [rest[0], *options, *rest[1:]]
+        return super().parse_args(ctx, args)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self.format_commands(ctx, formatter)
+        super().format_options(ctx, formatter)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        sections = {title: names.split() for title, names in SECTIONS.get(self._words, {}).items()}
+        listed = {name for names in sections.values() for name in names}
+        if others := sorted(set(self.commands) - listed):
+            sections["Other"] = others
+        width = max(map(len, self.commands))
+        for title, names in sections.items():
+            with formatter.section(f"{title} commands"):
+                formatter.write_dl([(n.ljust(width), summary_of(self.commands[n])) for n in names])
+
+
+def summary_of(command: click.Command) -> str:
+    """Return the first paragraph of a command's help. Unlike click's summary, it is never cut."""
+    return " ".join(inspect.cleandoc(command.help or "").partition("\n\n")[0].split())

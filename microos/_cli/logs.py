@@ -1,0 +1,91 @@
+"""`microos logs`: print and follow the log lines of all nodes."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from microos._admin.output import missing_notice
+from microos._base.limits import LOG_RECENT_MAX
+from microos._cli import completion
+from microos._cli.derived import custom
+from microos._cli.target import CommandTarget, address_type, click, write
+from microos._net.local import NAME
+from microos.errors import UnavailableError
+
+POLL_INTERVAL = 1.0
+"""Seconds between requests for new lines with `--follow`."""
+
+NODE_FILTER = "microos.logs.node"
+"""The key under which the click context stores the node filter."""
+
+
+def _split_node_option(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> str:
+    """Return the address to connect to, and store the node name or ID to filter by.
+
+    `--node` is both the global option and the natural name for the filter. The two can be told
+    apart, because an address contains a colon or a slash, or is the name of a data directory.
+    """
+    address = os.environ.get("MICROOS_NODE", "")
+    for value in values:
+        is_address = not value or ":" in value or "/" in value
+        if is_address or _is_data_directory(value):
+            address = value
+        if not is_address:
+            context.meta[NODE_FILTER] = value
+    return address_type(address)
+
+
+def _is_data_directory(name: str) -> bool:
+    return os.path.lexists(Path(name, NAME))
+
+
+@custom("logs")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until interrupted.")
+@click.option(
+    "--node",
+    metavar="NODE",
+    multiple=True,
+    callback=_split_node_option,
+    shell_complete=completion.members,
+    help="Show only the lines of the node with this name or ID. As in other commands, an address "
+    "or data directory selects the node to connect to; repeat the option to give both.",
+)
+def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
+    # Imported here to keep the startup of other commands fast.
+    from microos.log._recent import Line, format_line
+
+    on = click.get_current_context().meta.get(NODE_FILTER, "")
+    # A data directory is often named after its node, in which case the word has both meanings.
+    if on and _is_data_directory(on) and on not in {m["name"] for m in target.call("members")}:
+        on = ""
+    after: dict[str, float] = {}
+    missing: list[str] = []
+    has_connected = False
+    while True:
+        try:
+            page = target.call("logs", **query, on=on, after=after)
+        except UnavailableError as error:
+            if not has_connected:
+                raise
+            page = {"lines": [], "missing": [str(error)]}
+        lines = msgspec.convert(page["lines"], list[Line])
+        for line in lines:
+            click.echo(format_line(line, as_json=target.as_json))
+            after[line.node] = line.time
+        if page["missing"] != missing:
+            missing = page["missing"]
+            write(missing_notice(missing))
+        if not follow:
+            return
+        if not has_connected:
+            # `--limit` applies only to the backlog. Later polls must neither drop new lines nor
+            # return the older ones that the limit has cut off.
+            if len(lines) == query["limit"]:
+                query["since"] = lines[0].time
+            query["limit"], has_connected = LOG_RECENT_MAX, True
+        time.sleep(POLL_INTERVAL)
