@@ -32,7 +32,15 @@ import msgspec
 
 from microos._admin.output import AbsenceCheck, Renderer
 from microos._admin.short_ids import ShortId
-from microos._security.access import ADMIN, LEARNING, Actor, Authorizer, Identity, acting_as, actor
+from microos._security.access import (
+    ADMIN,
+    POLICY_LOAD_TIMEOUT,
+    Actor,
+    Authorizer,
+    Identity,
+    acting_as,
+    actor,
+)
 from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
@@ -259,7 +267,7 @@ class AdminCaller:
         scope = "" if operation.anonymous else operation.required_scope(arguments)
         # A node that has missed newer rules would otherwise let anyone change them.
         if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
-            await access.learn(min(self.timeout, LEARNING))
+            await access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
         identity, fault = await access.identify(self.token)
         if scope:
             access.check_command(operation.resource, identity, scope, fault=fault)

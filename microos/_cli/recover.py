@@ -105,7 +105,7 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
     yield f"This node's log ends at term {report.term}, index {report.index}."
     if report.unconfirmed:
         yield f"Its last {report.unconfirmed} entries are kept, although they may be uncommitted."
-    for entry in report.left_out:
+    for entry in report.skipped:
         yield f"Skipping entry {entry.index} ({entry.machine}), which can't be applied: {entry.why}"
     yield "Recovering from this node may lose:"
     yield "- changes to config, accounts, policy, events and durable buckets after that index"

@@ -18,23 +18,23 @@ class AccessControl:
         self._runtime = local.runtime
         self._telemetry = telemetry
         self._waits = CancelScopes()
-        self.refusals: dict[AccessDenied, tuple[int, float]] = {}
+        self.denials: dict[AccessDenied, tuple[int, float]] = {}
         """The count and the latest Unix time of each distinct denial, whether enforced or not."""
-        self.policy = Authorizer(local.service, self.report_refusal)
+        self.policy = Authorizer(local.service, self.report_denial)
         self.policy.on_change.append(self._waits.cancel)
 
-    def report_refusal(self, refused: AccessDenied) -> None:
+    def report_denial(self, denial: AccessDenied) -> None:
         """Count a denial, and log it if it is the first of its kind.
 
         Config reads may call this from any thread.
         """
-        self._runtime.counters["access.refused"] += refused.enforced
-        count, _ = self.refusals.get(refused, (0, 0.0))
+        self._runtime.counters["access.refused"] += denial.enforced
+        count, _ = self.denials.get(denial, (0, 0.0))
         if not count:
-            if len(self.refusals) >= limits.DENIAL_KINDS_MAX:
-                self.refusals.clear()
-            self._telemetry.note("access", refused)
-        self.refusals[refused] = (count + 1, self._runtime.clock.wall())
+            if len(self.denials) >= limits.DENIAL_KINDS_MAX:
+                self.denials.clear()
+            self._telemetry.note("access", denial)
+        self.denials[denial] = (count + 1, self._runtime.clock.wall())
 
     def until_rules_change(self) -> AbstractContextManager[object]:
         """Cancel the block when the policy changes, so that the caller can check it again."""

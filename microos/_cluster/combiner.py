@@ -81,7 +81,7 @@ class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
     """Whether the update must be written in a batch of its own."""
     is_applied: bool = False
     """Whether the result may have been written."""
-    is_gone: bool = False
+    is_abandoned: bool = False
     """Whether the caller has stopped waiting."""
 
 
@@ -147,7 +147,7 @@ class UpdateCombiner(Generic[S]):
                 await update.done.wait()
         finally:
             self._capacity.release()
-            update.is_gone = True
+            update.is_abandoned = True
             if not update.done.is_set():
                 self._cancel_if_abandoned(key)
         if not update.done.is_set():
@@ -162,7 +162,7 @@ class UpdateCombiner(Generic[S]):
         """
         if key in self._commits:
             batch, scope = self._commits[key]
-            if all(update.is_gone for update in batch) and batch[-1].is_applied:
+            if all(update.is_abandoned for update in batch) and batch[-1].is_applied:
                 scope.cancel()
 
     async def _serve(self, key: Hashable, target: UpdateTarget[S]) -> None:
@@ -170,7 +170,7 @@ class UpdateCombiner(Generic[S]):
         queue = self._queues[key]
         conflicts = 0
         while batch := _next_batch(queue):
-            began = self._clock.now()
+            started = self._clock.now()
             try:
                 with trio.CancelScope() as scope:
                     self._commits[key] = batch, scope
@@ -183,7 +183,7 @@ class UpdateCombiner(Generic[S]):
                     await trio.lowlevel.checkpoint()
                 if self._interval and len(queue) - waiting < len(batch) / 2:
                     # Most callers didn't follow up immediately, so linger to fill the batch.
-                    await self._clock.sleep_until(began + self._interval)
+                    await self._clock.sleep_until(started + self._interval)
             except ConflictError:
                 _requeue(queue, batch)
                 delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
@@ -220,7 +220,7 @@ class UpdateCombiner(Generic[S]):
                 _requeue(queue, batch[index:])
                 del batch[index:]
                 break
-            if update.is_gone:
+            if update.is_abandoned:
                 continue
             try:
                 after = await update.run(partial(update.context.run, update.change, after))
@@ -244,7 +244,7 @@ def _next_batch(queue: deque[_PendingUpdate[S]]) -> list[_PendingUpdate[S]]:
     """Dequeue the next batch of updates, which is empty if the queue is."""
     batch: list[_PendingUpdate[S]] = []
     while queue:
-        if queue[0].is_gone:
+        if queue[0].is_abandoned:
             queue.popleft()
         elif batch and (batch[0].is_alone or queue[0].is_alone):
             break

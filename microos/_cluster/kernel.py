@@ -166,7 +166,7 @@ class Kernel:
             voters_may_fail=voters_may_fail(log.configuration, self.members.adverts.group()),
             learners=tuple(names.get(node_id, node_id) for node_id in log.configuration.learners),
             cluster_version=log.cluster_version,
-            version_held_by=log.older_than(CLUSTER_VERSION),
+            version_held_by=log.members_below_version(CLUSTER_VERSION),
             members_alive=states[MemberState.ALIVE],
             members_suspect=states[MemberState.SUSPECT],
             members_dead=states[MemberState.DEAD],

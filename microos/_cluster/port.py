@@ -12,7 +12,7 @@ TRIES = 16
 """How many ephemeral ports to try before giving up on finding one free for both protocols."""
 
 
-async def bind(network: Network, wanted: Address) -> tuple[StreamListener, UdpSocket]:
+async def bind(network: Network, address: Address) -> tuple[StreamListener, UdpSocket]:
     """Bind an address for both TCP and UDP. Port 0 selects an ephemeral port.
 
     Raises:
@@ -20,14 +20,14 @@ async def bind(network: Network, wanted: Address) -> tuple[StreamListener, UdpSo
     """
     for left in reversed(range(TRIES)):
         try:
-            listener = await network.listen(wanted)
+            listener = await network.listen(address)
             try:
                 return listener, await network.udp(listener.address)
             except BaseException:
                 listener.close()
                 raise
         except OSError as error:
-            if wanted.port == 0 and left:
+            if address.port == 0 and left:
                 continue
             advice = "stop the process that uses the port, or choose another one with `bind`"
             if error.errno == errno.EADDRNOTAVAIL:
@@ -35,6 +35,6 @@ async def bind(network: Network, wanted: Address) -> tuple[StreamListener, UdpSo
             is_taken = error.errno == errno.EADDRINUSE
             why = "the port is in use" if is_taken else error.strerror or error
             raise UnavailableError(
-                f"cannot listen on {wanted}: {why}; {advice}", reason="bind"
+                f"cannot listen on {address}: {why}; {advice}", reason="bind"
             ) from error
     raise AssertionError("unreachable")

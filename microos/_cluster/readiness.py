@@ -119,7 +119,7 @@ class NodeReadiness:
         if isinstance(group, ClientGroup) and group.problem and not is_ready:
             problems.append(group.problem)
         if group is None or (local.only_follows and not is_ready):
-            waiting = self._finder.seeds.waiting(local.address, is_well=not problems)
+            waiting = self._finder.seeds.waiting(local.address, seeds_ok=not problems)
             return f"no cluster yet: {'; '.join([*problems, waiting])}"
         if not is_ready and local.files.quarantined:
             return f"rejoining, its log was set aside: {local.files.quarantined}"
@@ -160,8 +160,8 @@ class NodeReadiness:
         problems = seeds.problems(
             local.address, local.name, self._members.gossip.core.seeds_missing()
         )
-        if self._keys is not None and self._keys.fault:
-            problems.append(self._keys.fault)
+        if self._keys is not None and self._keys.admission_error:
+            problems.append(self._keys.admission_error)
         if self._log.group is None:
             problems += seeds.bootstrap_problems(local.address) + self._finder.problems()
         return problems

@@ -167,7 +167,9 @@ class NodeTransport:
 
     def _admit(self, hello: Hello, certified_key: bytes) -> str:
         """Return the reason to reject a link, or an empty string."""
-        if self._keys is not None and (objection := self._keys.objection(hello, certified_key)):
+        if self._keys is not None and (
+            objection := self._keys.rejection_reason(hello, certified_key)
+        ):
             self._counters[f"admission.{objection}"] += 1
             self.links.note_foreign(hello.address, objection)
             return objection

@@ -46,7 +46,9 @@ Mode = Literal["off", "permissive", "enforce"]
 """`off` ignores the rules, `permissive` only logs violations, and `enforce` denies them."""
 
 OPERATIONS = tuple(
-    f"{package}.{verb}" for package in ("config", "db", "event", "kv") for verb in ("read", "write")
+    f"{package}.{operation}"
+    for package in ("config", "db", "event", "kv")
+    for operation in ("read", "write")
 )
 """The data operations that rules can cover."""
 
@@ -65,7 +67,7 @@ ADMIN = "admin"
 ADMIN_READ = "admin:read"
 """The scope that grants every read-only admin operation."""
 
-LEARNING = 5.0
+POLICY_LOAD_TIMEOUT = 5.0
 """Seconds that a call or admin operation waits for a new node to load the policy."""
 
 LEEWAY = 30.0
@@ -209,7 +211,7 @@ class AccessPolicy:
         """Patterns for the data operations that at least one rule covers."""
         names = {name.startswith(COMMAND) for name, slash, _ in resources if not slash}
         self._has_calls, self._has_commands = False in names, True in names
-        self._fitting: dict[tuple[str, str], tuple[bool, tuple[Rule, ...]]] = {}
+        self._matching: dict[tuple[str, str], tuple[bool, tuple[Rule, ...]]] = {}
         self._decisions: dict[tuple[object, ...], Decision] = {}
 
     def decide(
@@ -230,12 +232,12 @@ class AccessPolicy:
             scope: The scope that the endpoint declares.
             public: Whether the endpoint is declared public.
         """
-        asked = (resource, source, scopes, held, scope, public)
-        decision = self._decisions.get(asked)
+        request = (resource, source, scopes, held, scope, public)
+        decision = self._decisions.get(request)
         if decision is None:
             if len(self._decisions) >= limits.DECISIONS_MAX:
                 self._decisions.clear()
-            decision = self._decisions[asked] = self._decide(*asked)
+            decision = self._decisions[request] = self._decide(*request)
         return decision
 
     def _decide(
@@ -247,8 +249,8 @@ class AccessPolicy:
         scope: str | None,
         public: bool,
     ) -> Decision:
-        has_rules, fitting = self._rules_for(resource, source)
-        for rule in fitting:
+        has_rules, matching = self._rules_for(resource, source)
+        for rule in matching:
             if rule.scope == ANYONE or (
                 scopes is not None
                 and (
@@ -262,14 +264,14 @@ class AccessPolicy:
             return Decision(True, "the declaration of the endpoint allows it, and no rule fits")
         if not has_rules:
             return Decision(True, "no rule is about this operation")
-        if scopes is None and any(rule.allow for rule in fitting):
+        if scopes is None and any(rule.allow for rule in matching):
             return Decision(False, "no rule allows it without a token")
         return Decision(False, "no rule allows it")
 
     def may_allow(self, resource: str, source: str) -> bool:
         """Return whether there is any account that the rules would allow this to."""
-        has_rules, fitting = self._rules_for(resource, source)
-        for rule in fitting:
+        has_rules, matching = self._rules_for(resource, source)
+        for rule in matching:
             if rule.allow or rule.scope == ANYONE:
                 return rule.allow
         return not has_rules
@@ -278,23 +280,23 @@ class AccessPolicy:
         """Return whether any rule covers this kind of operation, and the matching rules in
         order.
         """
-        known = self._fitting.get((resource, source))
+        known = self._matching.get((resource, source))
         if known is not None:
             return known
-        if len(self._fitting) >= limits.DECISIONS_MAX:
-            self._fitting.clear()
+        if len(self._matching) >= limits.DECISIONS_MAX:
+            self._matching.clear()
         operation, slash, _ = resource.partition("/")
         if slash:
             has_rules = any(pattern.fullmatch(operation) for pattern in self._data)
         else:
             is_command = resource.startswith(COMMAND)
             has_rules = self._has_calls or (is_command and self._has_commands)
-        fitting = tuple(
+        matching = tuple(
             rule
             for rule, (what, sender) in zip(self.rules, self._patterns, strict=True)
             if what.fullmatch(resource) and sender.fullmatch(source)
         )
-        found = self._fitting[resource, source] = (has_rules, fitting)
+        found = self._matching[resource, source] = (has_rules, matching)
         return found
 
 
@@ -330,7 +332,7 @@ def command_scope(needed: str, scopes: Collection[str]) -> str:
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
 
 
-_OWN = re.compile(r"microos[.:]")
+_INTERNAL_PREFIX = re.compile(r"microos[.:]")
 """The prefix of microos's internal data. Its config documents are named `microos:NAME`."""
 
 
@@ -411,7 +413,7 @@ async def _unverified(token: str) -> Identity:
     raise UnauthorizedError("this program cannot check tokens", reason="unauthenticated")
 
 
-async def _learned(timeout: float) -> None:
+async def _already_loaded(timeout: float) -> None:
     pass
 
 
@@ -435,7 +437,7 @@ class Authorizer:
         self.mode: Mode = "off"
         self.is_known = True
         """Whether this node has loaded the policy, which a new node does when it joins."""
-        self.learn: Callable[[float], Awaitable[None]] = _learned
+        self.learn: Callable[[float], Awaitable[None]] = _already_loaded
         """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
         """This service's own account, if it has one."""
@@ -482,7 +484,7 @@ class Authorizer:
         Args:
             operation: One of `OPERATIONS`, such as `kv.read`.
         """
-        if not self.guards_data or _OWN.match(name):
+        if not self.guards_data or _INTERNAL_PREFIX.match(name):
             return
         acting = actor.get()
         identity, source = (self.own, self.source) if acting is None else (acting.identity, "")
@@ -504,7 +506,11 @@ class Authorizer:
         deny the operation to every account in that service.
         """
         resource = f"{operation}/{name}"
-        if not self.guards_data or _OWN.match(name) or self.policy.may_allow(resource, source):
+        if (
+            not self.guards_data
+            or _INTERNAL_PREFIX.match(name)
+            or self.policy.may_allow(resource, source)
+        ):
             return True
         is_enforced = self.mode == "enforce"
         why = "no rule allows it to this service"
@@ -533,11 +539,11 @@ class Authorizer:
             UnauthorizedError: If the call is denied.
         """
         if not self.is_known and not public:
-            await self.learn(LEARNING)
-        identity, fault = self.known(token), ""
+            await self.learn(POLICY_LOAD_TIMEOUT)
+        identity, token_error = self.known(token), ""
         if identity is None:
-            identity, fault = await self.identify(token)
-        self.check(endpoint, source, identity, scope=scope, public=public, fault=fault)
+            identity, token_error = await self.identify(token)
+        self.check(endpoint, source, identity, scope=scope, public=public, token_error=token_error)
         return identity
 
     def check(
@@ -548,7 +554,7 @@ class Authorizer:
         *,
         scope: str | None = None,
         public: bool = False,
-        fault: str = "",
+        token_error: str = "",
     ) -> None:
         """Raise `UnauthorizedError` unless `identity` may access `resource`.
 
@@ -558,7 +564,9 @@ class Authorizer:
         """
         scopes = None if identity is None else identity.scopes
         if scope is not None and (scopes is None or scope not in scopes):
-            self._refuse(resource, source, identity, f"it needs the scope {scope!r}", fault, scope)
+            self._deny(
+                resource, source, identity, f"it needs the scope {scope!r}", token_error, scope
+            )
         if self.mode == "off":
             return
         held = frozenset() if identity is None else identity.held
@@ -567,15 +575,17 @@ class Authorizer:
         )
         if not decision.allowed:
             is_enforced = self.mode == "enforce"
-            self._refuse(resource, source, identity, decision.why, fault, is_enforced=is_enforced)
+            self._deny(
+                resource, source, identity, decision.why, token_error, is_enforced=is_enforced
+            )
 
     def check_command(
         self,
-        verb: str,
+        operation: str,
         identity: Identity | None,
         scope: str,
         *,
-        fault: str = "",
+        token_error: str = "",
         over_http: bool = False,
     ) -> None:
         """Raise `UnauthorizedError` unless `identity` may run an admin operation.
@@ -589,23 +599,23 @@ class Authorizer:
         """
         if self.mode == "off" and not over_http:
             return
-        resource, scopes = COMMAND + verb, frozenset() if identity is None else identity.scopes
-        if ADMIN in scopes and verb.startswith("policy."):
+        resource, scopes = COMMAND + operation, frozenset() if identity is None else identity.scopes
+        if ADMIN in scopes and operation.startswith("policy."):
             return
         held = command_scope(scope, scopes)
         if held in scopes:
             self.check(resource, "", identity, scope=held)
         else:
             why, is_enforced = f"it needs the scope {scope!r}", over_http or self.mode == "enforce"
-            self._refuse(resource, "", identity, why, fault, scope, is_enforced=is_enforced)
+            self._deny(resource, "", identity, why, token_error, scope, is_enforced=is_enforced)
 
-    def _refuse(
+    def _deny(
         self,
         resource: str,
         source: str,
         identity: Identity | None,
         why: str,
-        fault: str,
+        token_error: str,
         scope: str | None = None,
         *,
         is_enforced: bool = True,
@@ -616,14 +626,14 @@ class Authorizer:
             scope: The scope that the account lacks, or None if a rule denied the request.
         """
         name = "" if identity is None else identity.name
-        self._observe(AccessDenied(resource, name, source, fault or why, is_enforced))
+        self._observe(AccessDenied(resource, name, source, token_error or why, is_enforced))
         if not is_enforced:
             return
-        is_program = "/" in resource and actor.get() is None
-        if identity is None and not is_program:
+        is_application = "/" in resource and actor.get() is None
+        if identity is None and not is_application:
             setting = f"set auth.client_id and auth.client_secret of the service {source!r}, or "
             raise UnauthorizedError(
-                f"{resource}: {fault or 'a token is needed, and none was sent'}; "
+                f"{resource}: {token_error or 'a token is needed, and none was sent'}; "
                 f"{setting * bool(source)}get one with `microos token issue ACCOUNT`",
                 reason="unauthenticated",
                 refused=resource,
@@ -642,7 +652,7 @@ class Authorizer:
         )
 
     @staticmethod
-    def was_refused(endpoint: str, error: MicroosError) -> bool:
+    def is_token_rejection(endpoint: str, error: MicroosError) -> bool:
         """Return whether a call failed authentication, in which case its handler never ran."""
         return error.reason == "unauthenticated" and error.facts.get("refused") == endpoint
 

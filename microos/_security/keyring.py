@@ -42,7 +42,7 @@ from microos.errors import RemoteProtocolError
 class DecryptionError(RemoteProtocolError):
     """The data was not encrypted or authenticated with one of this cluster's keys.
 
-    `reason` is `plain`, `sealed` (this node has no key), `unknown_key`, `forged` or
+    `reason` is `plain`, `ciphertext` (this node has no key), `unknown_key`, `forged` or
     `unauthenticated`.
     """
 
@@ -163,10 +163,12 @@ class Keyring:
         """
         cipher = self._cipher_of(self.primary_id, sender)
         self._remember((self.primary_id, sender), cipher)
-        sealed: bytes = cipher.encrypt(_nonce(counter), payload, head)
-        return sealed
+        ciphertext: bytes = cipher.encrypt(_nonce(counter), payload, head)
+        return ciphertext
 
-    def decrypt(self, key: int, sender: BootId, counter: int, head: bytes, sealed: bytes) -> bytes:
+    def decrypt(
+        self, key: int, sender: BootId, counter: int, head: bytes, ciphertext: bytes
+    ) -> bytes:
         """Authenticate and decrypt a datagram's payload.
 
         Raises:
@@ -177,7 +179,7 @@ class Keyring:
             raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
         cipher = self._cipher_of(key, sender)
         try:
-            payload: bytes = cipher.decrypt(_nonce(counter), sealed, head)
+            payload: bytes = cipher.decrypt(_nonce(counter), ciphertext, head)
         except self._invalid:
             raise DecryptionError(
                 f"expected a datagram sealed with key {key}, found another"
@@ -194,30 +196,30 @@ class Keyring:
                 stored values.
         """
         cipher = self._cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
-        sealed: bytes = cipher.encrypt(nonce, data, None)
-        return bytes([self.primary_id]) + nonce + sealed
+        ciphertext: bytes = cipher.encrypt(nonce, data, None)
+        return bytes([self.primary_id]) + nonce + ciphertext
 
-    def decrypt_value(self, sealed: bytes) -> bytes:
+    def decrypt_value(self, ciphertext: bytes) -> bytes:
         """Decrypt the result of `encrypt_value`.
 
         Raises:
             DecryptionError: For the same reasons as `decrypt`.
         """
-        key, nonce = sealed[0] if sealed else 0, sealed[1:13]
+        key, nonce = ciphertext[0] if ciphertext else 0, ciphertext[1:13]
         if key not in self._keys:
             raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
         try:
             cipher = self._cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
-            data: bytes = cipher.decrypt(nonce, sealed[13:], None)
+            data: bytes = cipher.decrypt(nonce, ciphertext[13:], None)
         except (self._invalid, ValueError):
             raise DecryptionError(
                 f"expected a value sealed with key {key}, found another"
             ) from None
         return data
 
-    def is_current(self, sealed: bytes) -> bool:
+    def is_current(self, ciphertext: bytes) -> bool:
         """Return whether a stored value is encrypted with the current primary key."""
-        return sealed[:1] == bytes([self.primary_id])
+        return ciphertext[:1] == bytes([self.primary_id])
 
     def authorities(self) -> dict[int, bytes]:
         """Map each key ID to its certificate authority seed, primary key first."""

@@ -478,7 +478,7 @@ class Discovery(Handle):
             return True
         self._kernel.runtime.counters["admission.service"] += 1
         resource, why = f"cluster.announce/{service}", "the join token does not allow the service"
-        self._kernel.access_control.report_refusal(
+        self._kernel.access_control.report_denial(
             AccessDenied(resource, "", member.name, why, True)
         )
         return False

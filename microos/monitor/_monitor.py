@@ -366,7 +366,7 @@ class Monitor(Handle):
         return encode(self._checks.results())
 
     async def _handle_denials(self, call: IncomingCall) -> bytes:
-        return encode(list(self._kernel.access_control.refusals.items()))
+        return encode(list(self._kernel.access_control.denials.items()))
 
     async def _handle_usage(self, call: IncomingCall) -> bytes:
         kernel, free, size = self._kernel, 0.0, 0.0

@@ -246,7 +246,7 @@ class CallDispatcher:
             except MicroosError as error:
                 if call._streams is not None and call._streams.have_begun:
                     raise retry_state.final_error(error)  # noqa: B904
-                if not has_new_token and self._access.was_refused(call.endpoint, error):
+                if not has_new_token and self._access.is_token_rejection(call.endpoint, error):
                     token = await self._access.renewed(call._token, deadline)
                     if token:
                         call._token, has_new_token, now = token, True, self._clock.now()

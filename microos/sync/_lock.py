@@ -117,7 +117,7 @@ class Lease(Handle):
         return self._loss_reason() or ("stopping" if self._must_stop else "")
 
     def _loss_reason(self) -> str:
-        return "revoked" if self._revoked else self._session.why_lost()
+        return "revoked" if self._revoked else self._session.peek_lost()
 
     @any_thread
     def check(self) -> None:

@@ -349,9 +349,11 @@ def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
         cluster.partition([2, 3], [0, 1])
         members = cluster[3]._kernel.admission
         assert members is not None
-        await cluster.wait_until(lambda: bool(members.keys.fault), 20.0, "n2 refused n3")
+        await cluster.wait_until(lambda: bool(members.keys.admission_error), 20.0, "n2 refused n3")
         cluster.heal()
-        await cluster.wait_until(lambda: not members.keys.fault, 20.0, "n3 was well again")
+        await cluster.wait_until(
+            lambda: not members.keys.admission_error, 20.0, "n3 was well again"
+        )
 
     run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
 
@@ -772,7 +774,7 @@ def test_no_member_can_pose_as_another() -> None:
                 for number, id in enumerate((own, other))
             ]
             thief.log.group.consensus.raft.propose(commands, thief.runtime.clock.now())
-            thief.log.group.consensus._want_turn()
+            thief.log.group.consensus._schedule_turn()
             await cluster.sleep(1.0)
             counted = leader.statistics().counters["raft.foreign_sessions"]
             assert counted == len(commands) > 0

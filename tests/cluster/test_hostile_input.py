@@ -106,7 +106,7 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             # Neither can it keep one alive, or say that it has ended.
             answers: list[KeepAliveResponse] = []
             assert isinstance(faulty.log.group, MemberGroup)
-            faulty.log.group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
+            faulty.log.group.sessions._handle_response = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
             keep_alive = encode(KeepAliveRequest(1, sessions))
             leader.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, keep_alive)
             group.sessions._sent[7] = 0.0, leader.node_id

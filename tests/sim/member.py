@@ -300,7 +300,7 @@ class HeapConsensus(RaftDriver):
         key, done = (command.session, command.sequence), Parked()
         pending = self.requests.commands[key] = PendingCommand(encode(command), done.resume)
         self._clock.call_at(deadline, done.resume)
-        self._want_turn()
+        self._schedule_turn()
         await done
         del self.requests.commands[key]
         if pending.result is None:
@@ -333,7 +333,7 @@ class HeapConsensus(RaftDriver):
         self.member.taken(self.raft, effects)
         super()._perform(effects)
 
-    def _want_turn(self) -> None:
+    def _schedule_turn(self) -> None:
         self.member.soon()
 
     async def _write(self) -> None:

@@ -82,12 +82,12 @@ class SharingMachine(OwnershipMachine):
         return self._rings.apply(state, command, revision)
 
     def restore(self, data: bytes) -> None:
-        self._become(self._rings.decode_state(data) if data else RingState())
+        self._set_state(self._rings.decode_state(data) if data else RingState())
 
-    def _become(self, state: RingState) -> None:
+    def _set_state(self, state: RingState) -> None:
         moved, frozen = self._rings.moved(state)
         self.state, self.ring = state, moved.ring
-        self._frozen = frozen if state.revision else b""
+        self._encoded = frozen if state.revision else b""
         self.told(moved)
 
 

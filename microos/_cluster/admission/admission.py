@@ -142,9 +142,9 @@ class Admission:
         self.keys.apply_registry()
         for member in self.keys.members.values():
             if member.revoked and member.node_id == self._node:
-                self.keys.fault = REJECTIONS["revoked"]
+                self.keys.admission_error = REJECTIONS["revoked"]
             elif member.revoked:
-                self._shut_out(member.node_id)
+                self._disconnect_revoked(member.node_id)
                 if member.node_id not in self._revoked:
                     self._revoked[member.node_id] = None
                     self._runtime.observe("cluster", MemberRevoked(member.node_id, member.name))
@@ -153,7 +153,7 @@ class Admission:
         if self.keys.secrets.version > version:
             self._reencryption.start()
 
-    def _shut_out(self, node_id: NodeId) -> None:
+    def _disconnect_revoked(self, node_id: NodeId) -> None:
         self._links.close(node_id, "revoked")
         if any(member.node_id == node_id for member in self._directory.all()):
             self._directory.forget(node_id)
@@ -176,7 +176,7 @@ class Admission:
         secret = self._runtime.entropy(SECRET_SIZE)
         digest = hashlib.sha256(secret).digest()
         offer = CreateJoinToken(
-            self._about(), digest, tuple(sorted(set(services))), int(ttl * 1_000_000), uses
+            self._audit_context(), digest, tuple(sorted(set(services))), int(ttl * 1_000_000), uses
         )
         await self._log.execute(MemberRegistry, offer, timeout=timeout)
         return str(
@@ -190,10 +190,10 @@ class Admission:
             ConflictError: Unless exactly one member matches.
             UnavailableError: If too few voters would remain.
         """
-        present = self.registry.remaining()
-        found = [node_id for node_id, member in present.items() if name in (node_id, member.name)]
+        current = self.registry.remaining()
+        found = [node_id for node_id, member in current.items() if name in (node_id, member.name)]
         # A machine that rejoined after log corruption has several IDs but one key.
-        if len({present[node_id].key for node_id in found}) != 1:
+        if len({current[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
                 f"{how_many} called {name!r}; `microos cluster list` shows names and ids",
@@ -218,7 +218,7 @@ class Admission:
         while True:
             if with_secret and len(self.keys.credentials.cluster.secrets) >= KEYS_MAX:
                 await self._reencryption.run_once()  # The oldest secret is about to be dropped.
-            present = self.keys.credentials.cluster
+            current = self.keys.credentials.cluster
             remaining, key = self.registry.remaining(without=revoked), self._new_key()
             # Check on every attempt, because a concurrent request may have revoked a voter.
             if revoked and not self._keeps_majority(remaining.keys()):
@@ -226,7 +226,7 @@ class Admission:
                     "the cluster would lose its majority of voters; first start the voters that "
                     "are down, or wait until others have replaced them"
                 )
-            secrets = present.secrets
+            secrets = current.secrets
             if with_secret:
                 secrets = (self._new_key(), *secrets)[:KEYS_MAX]
             copies = {
@@ -235,7 +235,7 @@ class Admission:
             }
             number = self.registry.key_number + 1
             joined = encrypt_secrets(secrets, key, self._label, self._runtime.entropy(12))
-            command = RotateTrafficKey(self._about(), number, copies, joined, revoked)
+            command = RotateTrafficKey(self._audit_context(), number, copies, joined, revoked)
             try:
                 await self._log.execute(
                     MemberRegistry, command, timeout=deadline - self._clock.now()
@@ -247,14 +247,14 @@ class Admission:
 
     def _new_key(self) -> bytes:
         """Generate a random key whose ID doesn't collide with any current key."""
-        present = self.keys.credentials.cluster
-        ids = set(map(key_id, (present.traffic, *present.secrets)))
+        current = self.keys.credentials.cluster
+        ids = set(map(key_id, (current.traffic, *current.secrets)))
         while True:
             key = self._runtime.entropy(KEY_SIZE)
             if key_id(key) not in ids:
                 return key
 
-    def _about(self) -> AuditContext:
+    def _audit_context(self) -> AuditContext:
         return AuditContext(int(self._clock.wall() * 1000), self._access.actor(), self._me.name)
 
     # Admitting other machines.
@@ -273,18 +273,21 @@ class Admission:
                 self._runtime, self._label, self._node, self.keys.credentials.private
             )
         await connection.seal(self._sealer.accept(), self._clock)
-        ask = await connection.message()
-        if not isinstance(ask, AdmissionRequest) or ask.member.key[:32] != connection.certified_key:
+        request = await connection.message()
+        if (
+            not isinstance(request, AdmissionRequest)
+            or request.member.key[:32] != connection.certified_key
+        ):
             raise RemoteProtocolError("expected Admit with the key of its sender, found another")
-        member = ask.member
+        member = request.member
         known = self.keys.members.get(member.node_id)
-        if known is None or (ask.token and known.key != member.key):
+        if known is None or (request.token and known.key != member.key):
             # Validate locally first, so that outsiders can't flood the Raft log.
-            if ask.token:
-                token = self.registry.tokens.get(hashlib.sha256(ask.token).digest())
+            if request.token:
+                token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
                 if token is None or not token.uses:
                     return Bye("token_unknown" if token is None else "token_used")
-                if token.ends <= self.registry.time:
+                if token.expires_at <= self.registry.time:
                     return Bye("token_expired")
             else:
                 former = [each for each in self.keys.members.values() if each.key == member.key]
@@ -293,7 +296,7 @@ class Admission:
             try:
                 await self._log.execute(
                     MemberRegistry,
-                    RegisterMember(self._about(), ask.token, member),
+                    RegisterMember(self._audit_context(), request.token, member),
                     timeout=COMMIT_TIMEOUT,
                 )
             except UnauthorizedError as error:
@@ -322,19 +325,21 @@ class Admission:
                 elif self._log.leads() and self._is_key_old():
                     await self.rotate(COMMIT_TIMEOUT, with_secret=False)
                 elif self._log.leads() and (
-                    gone := self.registry.remaining().keys() & self._gone()
+                    gone := self.registry.remaining().keys() & self._long_absent()
                 ):
                     await self._log.execute(
                         MemberRegistry, RemoveMembers(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
                     )
                 elif not (had_leader or self._hears_leader()):
-                    await self._ask_members()
+                    await self._fetch_keys()
             except (MicroosError, OSError):
                 self._runtime.counters["admission.failures"] += 1
             had_leader = self._hears_leader()
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
-                self.keys.fault = ""  # The rejection came from a member that didn't know us yet.
+                self.keys.admission_error = (
+                    ""  # The rejection came from a member that didn't know us yet.
+                )
             with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
                 await self._awake.wait()
 
@@ -352,7 +357,7 @@ class Admission:
             else log.has_leader
         )
 
-    def _gone(self) -> set[NodeId]:
+    def _long_absent(self) -> set[NodeId]:
         """Return the nodes without a data directory that died or left over `REMOVE_AFTER` ago."""
         members, limit = self._directory, self._clock.now() - REMOVE_AFTER
         views = members.adverts.group()
@@ -398,10 +403,12 @@ class Admission:
         me, key = self._me, self.keys.credentials.cluster.traffic
         copy = encrypt_for(me.key, key, self._runtime.entropy(32))
         await self._log.execute(
-            MemberRegistry, RegisterFirstMember(self._about(), me, copy), timeout=COMMIT_TIMEOUT
+            MemberRegistry,
+            RegisterFirstMember(self._audit_context(), me, copy),
+            timeout=COMMIT_TIMEOUT,
         )
 
-    async def _ask_members(self) -> None:
+    async def _fetch_keys(self) -> None:
         """Fetch the current traffic key from another member, in case we missed a rotation."""
         trusted = {member.key[:32] for member in self.keys.members.values() if not member.revoked}
         former = (
@@ -421,14 +428,14 @@ class Admission:
             except UnauthorizedError as error:
                 # `unauthenticated` means that we don't know the peer, which may simply be new.
                 if error.reason != "unauthenticated":
-                    self.keys.fault = str(error)
+                    self.keys.admission_error = str(error)
             except UnavailableError:
                 pass
             else:
-                present = self.keys.credentials.cluster
+                current = self.keys.credentials.cluster
                 # A revoked member may have reported the latest change without the new key.
-                if (cluster.changes, cluster.number) > (present.changes, present.number):
-                    self.keys.fault = ""
+                if (cluster.changes, cluster.number) > (current.changes, current.number):
+                    self.keys.admission_error = ""
                     self.keys.adopt(cluster)
                     await self._save()
                     return

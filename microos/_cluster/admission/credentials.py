@@ -143,7 +143,7 @@ async def request_admission(
     address: Address,
     label: str,
     private: bytes,
-    ask: AdmissionRequest,
+    request: AdmissionRequest,
     trusted: Collection[bytes],
     timeout: float,
 ) -> AdmissionResponse:
@@ -158,12 +158,12 @@ async def request_admission(
         UnavailableError: If it doesn't respond.
     """
     connection = None
-    answer: LinkMessage | None = None
+    response: LinkMessage | None = None
     try:
         with runtime.clock.timeout_at(runtime.clock.now() + timeout):
             connection = HandshakeConnection(await runtime.network.dial(address))
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
-            sealer = admission_tls(runtime, label, ask.member.node_id, private)
+            sealer = admission_tls(runtime, label, request.member.node_id, private)
             await connection.seal(sealer.dial(), runtime.clock)
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
@@ -171,8 +171,8 @@ async def request_admission(
                     "create a new token with `microos cluster token`",
                     reason="unauthenticated",
                 )
-            await connection.stream.send_all(link_frame(ask))
-            answer = await connection.message()
+            await connection.stream.send_all(link_frame(request))
+            response = await connection.message()
     except (OSError, trio.BrokenResourceError, RemoteProtocolError) as error:
         raise UnavailableError(
             f"the node at {address} does not admit this machine ({error}); check that it runs, and "
@@ -181,9 +181,9 @@ async def request_admission(
     finally:
         if connection is not None:
             connection.stream.abort()
-    match answer:
+    match response:
         case AdmissionResponse(secrets) if len(set(map(key_id, secrets))) == len(secrets):
-            return answer
+            return response
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
     raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")

@@ -32,13 +32,13 @@ def encrypt_secrets(secrets: Iterable[bytes], traffic: bytes, label: str, nonce:
     return Keyring((traffic,), label).encrypt_value(b"".join(secrets), nonce)
 
 
-def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
+def _decrypt_secrets(ciphertext: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
     """Decrypt the result of `encrypt_secrets`.
 
     Raises:
         DecryptionError: If a faulty member encrypted something other than a list of keys.
     """
-    data = Keyring((traffic,), label).decrypt_value(sealed)
+    data = Keyring((traffic,), label).decrypt_value(ciphertext)
     secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
     is_whole = 0 < len(data) == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
     if not is_whole or len(set(map(key_id, secrets))) != len(secrets):
@@ -69,10 +69,10 @@ class ClusterKeys:
         self.members: Mapping[NodeId, RegisteredMember]
         """All members, including revoked ones."""
         self._learn_members()
-        self.fault = ""
+        self.admission_error = ""
         """Why the cluster no longer admits this node."""
 
-    def objection(self, hello: Hello, key: bytes) -> str:
+    def rejection_reason(self, hello: Hello, key: bytes) -> str:
         """Return the reason to reject a peer, or an empty string.
 
         Args:
@@ -112,14 +112,14 @@ class ClusterKeys:
             self._runtime.counters["admission.forged"] += 1
             why = "another node has announced something in the name of this one"
             denial = Denial("cluster.announce", "", member.name, why, True)
-            self._access_control.report_refusal(denial)
+            self._access_control.report_denial(denial)
             return False
         return True
 
     def apply_registry(self) -> None:
         """Adopt the current keys and members from the replicated registry."""
-        registry, present = self.registry, self.credentials.cluster
-        if registry.key_number > present.number and self._node in registry.copies:
+        registry, current = self.registry, self.credentials.cluster
+        if registry.key_number > current.number and self._node in registry.copies:
             try:
                 key = self.own_key.open(registry.copies[self._node])
                 if len(key) != KEY_SIZE:
@@ -127,7 +127,7 @@ class ClusterKeys:
                 secrets = _decrypt_secrets(registry.secrets, key, self._label)
                 self._replace_key(
                     msgspec.structs.replace(
-                        present, number=registry.key_number, traffic=key, secrets=secrets
+                        current, number=registry.key_number, traffic=key, secrets=secrets
                     )
                 )
             except DecryptionError:
@@ -141,12 +141,12 @@ class ClusterKeys:
 
     def _learn_members(self) -> None:
         """Update `members` from the registry or the last admission response, whichever is newer."""
-        told, changes = self.credentials.cluster, self.registry.changes
-        if changes and changes >= told.changes:
+        latest, changes = self.credentials.cluster, self.registry.changes
+        if changes and changes >= latest.changes:
             members = tuple(self.registry.members.values())
-            told = msgspec.structs.replace(told, changes=changes, members=members)
-            self.credentials = msgspec.structs.replace(self.credentials, cluster=told)
-        self.members = {member.node_id: member for member in told.members}
+            latest = msgspec.structs.replace(latest, changes=changes, members=members)
+            self.credentials = msgspec.structs.replace(self.credentials, cluster=latest)
+        self.members = {member.node_id: member for member in latest.members}
 
     def _replace_key(self, cluster: AdmissionResponse) -> None:
         """Phase in a new traffic key, and retire the previous one shortly afterward."""

@@ -48,13 +48,13 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True):
     """The SHA-256 hash of the token's secret."""
     services: _Services
     """The services that members admitted with this token may announce. Empty means any."""
-    ends: int
+    expires_at: int
     """The expiry, in microseconds of log time."""
     uses: int
     """How many more machines can join with this token."""
 
     def is_valid(self, now: int) -> bool:
-        return self.uses > 0 and now < self.ends
+        return self.uses > 0 and now < self.expires_at
 
 
 class RegisterFirstMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -62,7 +62,7 @@ class RegisterFirstMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     about: AuditContext
     member: RegisteredMember
-    sealed: bytes
+    encrypted_key: bytes
     """The traffic key, encrypted for this member."""
 
 
@@ -228,7 +228,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             return  # This is a retry of a request that already succeeded.
         if token is None:
             raise _denial("token_unknown", "this cluster does not know the join token")
-        if token.ends <= now:
+        if token.expires_at <= now:
             raise _denial("token_expired", "the join token has expired")
         if not token.uses:
             raise _denial("token_used", "the join token was used before")
@@ -243,13 +243,13 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if not is_valid_hello(member.address):
             raise RejectedError("expected a valid address")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
-        present = [*self.members.values(), member]
-        while len(present) > limits.REGISTERED_MAX or len(encode(present)) > limits.REGISTERED_SIZE:
-            oldest = min(present, key=lambda each: each.revoked or inf)
+        current = [*self.members.values(), member]
+        while len(current) > limits.REGISTERED_MAX or len(encode(current)) > limits.REGISTERED_SIZE:
+            oldest = min(current, key=lambda each: each.revoked or inf)
             if not oldest.revoked:
                 raise _denial("full", f"{len(self.members)} members are registered")
-            present.remove(oldest)
-        self.members = {each.node_id: each for each in present}
+            current.remove(oldest)
+        self.members = {each.node_id: each for each in current}
 
     def _rotate(self, command: RotateTrafficKey) -> None:
         remaining = self.remaining(without=command.revoked)

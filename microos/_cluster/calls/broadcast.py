@@ -34,12 +34,12 @@ async def call_all(
     """
     decode: Decoder[Any] = Decoder(of)
     deadline = kernel.runtime.clock.now() + timeout
-    answers: dict[str, Any] = {}
+    responses: dict[str, Any] = {}
 
-    async def ask(member: GossipMember) -> None:
+    async def call_one(member: GossipMember) -> None:
         try:
             reply = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)
-            answers[member.name] = decode(reply.body)
+            responses[member.name] = decode(reply.body)
         except MicroosError:
             pass  # The node is reported as missing in the result.
 
@@ -51,5 +51,5 @@ async def call_all(
     async with trio.open_nursery() as nursery:
         for member in members:
             if member.state is not MemberState.DEAD:
-                nursery.start_soon(ask, member)
-    return answers, tuple(sorted({member.name for member in members} - answers.keys()))
+                nursery.start_soon(call_one, member)
+    return responses, tuple(sorted({member.name for member in members} - responses.keys()))

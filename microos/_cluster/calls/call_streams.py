@@ -48,7 +48,7 @@ class CallStreams:
         disconnect: Callable[[], None] = do_nothing
         cancel: Callable[[], None] = do_nothing
 
-        def begun(peer: CallPeer, id: int) -> None:
+        def on_start(peer: CallPeer, id: int) -> None:
             nonlocal disconnect
 
             def end() -> None:
@@ -66,8 +66,8 @@ class CallStreams:
                 source = (
                     items.INTERNAL_ENDPOINT if endpoint.startswith(INTERNAL) else items.ENDPOINT
                 )
-                ask = partial(self._ask_items, source, peer, id, False)
-                peer.on_sent[id] = partial(streams.results.connect, ask, end_call)
+                pull = partial(self._pull_items, source, peer, id, False)
+                peer.on_sent[id] = partial(streams.results.connect, pull, end_call)
                 if not peer.connection.is_queued(id):
                     peer.on_sent.pop(id)()
 
@@ -83,7 +83,7 @@ class CallStreams:
                 waiter.settle(outcome)
 
         try:
-            cancel = post(done=done, begun=begun)
+            cancel = post(done=done, on_start=on_start)
             return await waiter.wait(cancel)
         finally:
             disconnect()
@@ -103,19 +103,21 @@ class CallStreams:
 
         def connect(receiver: ItemReceiver[Any]) -> None:
             peer.readers[id] = receiver
-            receiver.connect(partial(self._ask_items, items.ENDPOINT, peer, id, True), end_call)
+            receiver.connect(partial(self._pull_items, items.ENDPOINT, peer, id, True), end_call)
 
         return HandlerStreams(results, connect)
 
-    def send_items(self, body: bytes, node_id: NodeId, later: DeferredResponder) -> bytes | None:
+    def send_items(
+        self, body: bytes, node_id: NodeId, responder: DeferredResponder
+    ) -> bytes | None:
         """Serve a pull request for a stream that this node produces."""
-        wanted = items.decode_pull_request(body)
-        sender = later.peer.streams.get((wanted.from_caller, wanted.call))
+        request = items.decode_pull_request(body)
+        sender = responder.peer.streams.get((request.from_caller, request.call))
         if sender is None:
-            raise RejectedError(f"call {wanted.call} has ended, or is no stream", reason="ended")
-        return sender.ask(wanted.position, later)
+            raise RejectedError(f"call {request.call} has ended, or is no stream", reason="ended")
+        return sender.pull(request.position, responder)
 
-    def _ask_items(
+    def _pull_items(
         self,
         endpoint: str,
         peer: CallPeer,

@@ -60,8 +60,8 @@ class WeightedSemaphore:
         self.used -= units
         waiting = self._waiting
         while waiting and self._fits(next(iter(waiting.values()))):
-            granted, wanted = waiting.popitem(last=False)
-            self.used += wanted
+            granted, requested = waiting.popitem(last=False)
+            self.used += requested
             granted.set()
 
     def _fits(self, units: int) -> bool:

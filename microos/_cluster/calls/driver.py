@@ -159,7 +159,7 @@ class CallDriver:
         token: str = "",
         gather: bool = False,
         peer: CallPeer | None = None,
-        begun: Callable[[CallPeer, int], None] | None = None,
+        on_start: Callable[[CallPeer, int], None] | None = None,
         fail_if_peer_dead: FailIfPeerDead = True,
     ) -> Callable[[], None]:
         """Start one attempt at a call, and return a function that cancels it.
@@ -195,8 +195,8 @@ class CallDriver:
             done(error)
             return do_nothing
         peer.waiting[id] = PendingCall(done, fail_if_peer_dead)
-        if begun is not None:
-            begun(peer, id)
+        if on_start is not None:
+            on_start(peer, id)
         if gather:
             self._pump_soon(peer)
         else:
@@ -390,7 +390,7 @@ class CallDriver:
                     connection.end()  # We can't tell which frames were sent.
                 for event in effects.events:
                     try:
-                        self._tell(peer, event)
+                        self._deliver(peer, event)
                     except Exception as error:
                         self._on_error("calls", error)
         finally:
@@ -416,10 +416,10 @@ class CallDriver:
         count = len(peer.deferred)
         for id in list(peer.deferred):
             if not connection.is_congested(id):
-                self._tell(peer, peer.deferred.pop(id))
+                self._deliver(peer, peer.deferred.pop(id))
         return was_blocked or len(peer.deferred) < count
 
-    def _tell(self, peer: CallPeer, event: Event) -> None:
+    def _deliver(self, peer: CallPeer, event: Event) -> None:
         """Deliver a connection event to the caller or handler that it concerns."""
         match event:
             case ResponseFrame():
@@ -490,11 +490,11 @@ class CallDriver:
         """Expire all calls whose deadline has passed."""
         now = self._clock.now()
         self._next = inf
-        for peer in self._ends():
+        for peer in self._all_peers():
             if peer.connection.deadline <= now:
                 peer.connection.wake(now)
                 self._pump(peer)
-        self._next = min((peer.connection.deadline for peer in self._ends()), default=inf)
+        self._next = min((peer.connection.deadline for peer in self._all_peers()), default=inf)
 
     # Handlers.
 
@@ -538,7 +538,7 @@ class CallDriver:
                 await self._alarm.run()
             finally:
                 self.handlers.workers = None
-                for peer in self._ends():
+                for peer in self._all_peers():
                     peer.connection.end()  # Application tasks may still be waiting.
                     self._pump(peer)
 
@@ -550,11 +550,11 @@ class CallDriver:
         self.handlers.draining = True
         with self._clock.timeout_at(until):
             while self.handlers.running > len(self.handlers.undrained_scopes) or any(
-                peer.connection.has_queued_responses for peer in self._ends()
+                peer.connection.has_queued_responses for peer in self._all_peers()
             ):
                 self.handlers.progressed = trio.Event()
                 await self.handlers.progressed.wait()
-        for peer in self._ends():
+        for peer in self._all_peers():
             for id, scope in list(peer.scopes.items()):
                 if scope is None:  # The handler hasn't started yet.
                     del peer.scopes[id]
@@ -563,7 +563,7 @@ class CallDriver:
                     scope.cancel()
             self._pump(peer)
 
-    def _ends(self) -> list[CallPeer]:
+    def _all_peers(self) -> list[CallPeer]:
         peers = list(self._peers.values())
         return peers + [peer.other for peer in peers if peer.other is not None]
 
@@ -573,13 +573,17 @@ class CallDriver:
         return (
             QueueStatistics("calls.pending", pending, bound, "wait", self._queue_timeouts),
             QueueStatistics(
-                "calls.running", self.handlers.running, bound, "refuse", self.handlers.refused
+                "calls.running",
+                self.handlers.running,
+                bound,
+                "refuse",
+                self.handlers.rejected_count,
             ),
         )
 
     def check(self) -> None:
         """Assert all invariants."""
-        for peer in self._ends():
+        for peer in self._all_peers():
             peer.connection.check()
             assert not peer.pumping
 

@@ -51,7 +51,7 @@ class HandlerRunner:
         self.draining = False
         self.progressed = trio.Event()
         """Set whenever draining may have finished."""
-        self.refused = 0
+        self.rejected_count = 0
 
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
         """Start the handler of a call, or reject the call if the node is stopping."""
@@ -89,9 +89,9 @@ class HandlerRunner:
         self, scope: trio.CancelScope, peer: CallPeer, call: CallArrived, handler: Handler
     ) -> None:
         """Run one handler, and send its result or exception to the caller."""
-        begun = self._clock.now()
+        started = self._clock.now()
         # If the process stalled, this task can run before the alarm that expires the call.
-        if call.id in peer.scopes and begun < call.deadline:
+        if call.id in peer.scopes and started < call.deadline:
             if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
                 del peer.scopes[call.id]
                 peer.deferred[call.id] = call
@@ -142,7 +142,7 @@ class HandlerRunner:
             is_awaited = peer.scopes.pop(call.id, None) is not None
         if not is_awaited:
             return  # Cancelled or expired.
-        took = int((self._clock.now() - begun) * 1e6)
+        took = int((self._clock.now() - started) * 1e6)
         load = LoadReport(left, took, 1, DRAINING if self.draining else 0)
         if failure is not None:
             peer.connection.fail(call.id, failure, load)
@@ -154,7 +154,7 @@ class HandlerRunner:
 
     def rejection(self, endpoint: str) -> UnavailableError:
         """Count a call that was rejected during shutdown, and return the error for it."""
-        self.refused += 1
+        self.rejected_count += 1
         return UnavailableError(
             f"{endpoint} was not started: the node is leaving; call another instance",
             reason="draining",

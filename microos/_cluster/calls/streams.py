@@ -104,7 +104,7 @@ class ItemSender:
         """Items that have been sent but not yet acknowledged."""
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
-        self._answer: Callable[[bytes], None] | None = None
+        self._respond: Callable[[bytes], None] | None = None
         """Responds to the consumer's outstanding pull request, if there is one."""
         self._has_ended = False
         self._end_is_sent = False
@@ -140,7 +140,7 @@ class ItemSender:
             await self._has_room.park()
         self._waiting.append(item)
         self._waiting_bytes += len(item)
-        self._answer_now()
+        self._flush()
 
     def end(self, error: MicroosError | None = None) -> None:
         """End the stream after the items sent so far. If given, `error` is raised in the
@@ -149,18 +149,18 @@ class ItemSender:
         self._has_ended = True
         if error is not None:
             self._failure = error_to_frame(1, error, None)
-        self._answer_now()
+        self._flush()
 
     async def wait_arrived(self) -> None:
         """Wait until the consumer has acknowledged every item and the end of the stream."""
         await self._all_arrived.wait()
 
-    def _answer_now(self) -> None:
-        if self._answer is not None:
-            answer, self._answer = self._answer, None
-            answer(self._next_batch())
+    def _flush(self) -> None:
+        if self._respond is not None:
+            respond, self._respond = self._respond, None
+            respond(self._next_batch())
 
-    def ask(self, position: int, answer: Callable[[bytes], None]) -> bytes | None:
+    def pull(self, position: int, respond: Callable[[bytes], None]) -> bytes | None:
         """Return the next batch, or None if it will be passed to `respond` later.
 
         Raises:
@@ -168,7 +168,7 @@ class ItemSender:
         """
         pending = len(self._sent) + self._end_is_sent
         if position == self._position and pending:
-            return self._packed()  # The previous response was lost.
+            return self._encode_batch()  # The previous response was lost.
         if position != self._position + pending:
             raise RemoteProtocolError(
                 f"expected position {self._position} or {self._position + pending} of a stream, "
@@ -182,7 +182,7 @@ class ItemSender:
         if self._all_arrived.is_set():
             return None  # The response to the main call comes next.
         if not (self._waiting or self._has_ended):
-            self._answer = answer
+            self._respond = respond
             return None
         return self._next_batch()
 
@@ -201,9 +201,9 @@ class ItemSender:
         self._waiting_bytes -= sum(map(len, self._sent))
         self._end_is_sent = self._has_ended and not self._waiting
         self._has_room.unpark_all()
-        return self._packed()
+        return self._encode_batch()
 
-    def _packed(self) -> bytes:
+    def _encode_batch(self) -> bytes:
         items = _array_header.pack(ARRAY32, len(self._sent)) + b"".join(self._sent)
         failure = self._failure if self._end_is_sent else None
         return encode((msgspec.Raw(items), self._end_is_sent, failure))
@@ -250,10 +250,10 @@ class ItemReceiver(Handle, Generic[T]):
         self._at_caller = at_caller
 
         self._timeouts = 0
-        self._ask: PullFunction | None = None
+        self._pull: PullFunction | None = None
         """None unless the main call is in flight."""
         self._end_call: Callable[[MicroosError], None] = do_nothing
-        self._is_asking = False
+        self._is_pulling = False
         self._cancel_request: Callable[[], None] = do_nothing
         self._stop_timer: Callable[[], None] = do_nothing
 
@@ -276,21 +276,21 @@ class ItemReceiver(Handle, Generic[T]):
         """Whether an item has arrived."""
         return self._batch is not None or self._position > 0
 
-    def connect(self, ask: PullFunction, end_call: Callable[[MicroosError], None]) -> None:
+    def connect(self, pull: PullFunction, end_call: Callable[[MicroosError], None]) -> None:
         """Start pulling items.
 
         Args:
             end_call: Fails the main call with an error from this stream.
         """
-        self._ask, self._end_call = ask, end_call
+        self._pull, self._end_call = pull, end_call
         self._seen_at = self._clock.now()
         self._check_progress()
         self._request()
 
     def disconnect(self) -> None:
         """Stop pulling, because the main call has finished. This method is idempotent."""
-        if self._ask is not None:
-            self._ask = None
+        if self._pull is not None:
+            self._pull = None
             self._stop_timer()
             self._cancel_request()
 
@@ -357,7 +357,7 @@ class ItemReceiver(Handle, Generic[T]):
     def _abort(self, error: MicroosError) -> None:
         """Discard the unread items, and make every later read raise `error`."""
         self._items, self._batch = iter(()), None
-        if self._at_caller and self._ask is not None:
+        if self._at_caller and self._pull is not None:
             self._end_call(error)
         self.end(error)
         self._error = error
@@ -387,16 +387,16 @@ class ItemReceiver(Handle, Generic[T]):
     # Pulling.
 
     def _request(self) -> None:
-        if self._ask is not None:
+        if self._pull is not None:
             self._cancel_request = do_nothing
-            self._is_asking = True
-            cancel = self._ask(self._position, PULL_TIMEOUT.delay(self._timeouts), self._received)
-            if self._is_asking:
+            self._is_pulling = True
+            cancel = self._pull(self._position, PULL_TIMEOUT.delay(self._timeouts), self._received)
+            if self._is_pulling:
                 self._cancel_request = cancel
 
     def _received(self, outcome: ResponseFrame | MicroosError) -> None:
         """Process the outcome of a pull request. This can be called before `_request` returns."""
-        self._is_asking = False
+        self._is_pulling = False
         self._cancel_request = do_nothing
         if isinstance(outcome, ResponseFrame):
             self._timeouts = 0
@@ -409,7 +409,7 @@ class ItemReceiver(Handle, Generic[T]):
                 reason="connection_lost",
             )
             self._fail(error)
-        elif self._ask is not None:
+        elif self._pull is not None:
             if outcome.reason == "deadline":
                 self._timeouts += 1
             self._cancel_request = self._clock.call_at(self._clock.now() + RETRY, self._request)

@@ -36,7 +36,7 @@ class TaskPool:
         self._on_error = on_error
         self._jobs: deque[tuple[Job, tuple[Any, ...]]] = deque()
         self._idle: list[trio.lowlevel.Task] = []
-        self._coming = 0
+        self._starting = 0
         """The number of workers that have been started or woken but haven't yet polled the
         queue.
         """
@@ -44,11 +44,11 @@ class TaskPool:
     def start(self, job: Job, *arguments: Any) -> None:
         """Schedule a job."""
         self._jobs.append((job, arguments))
-        if not self._coming:
-            self._call_worker()
+        if not self._starting:
+            self._wake_worker()
 
-    def _call_worker(self) -> None:
-        self._coming += 1
+    def _wake_worker(self) -> None:
+        self._starting += 1
         if self._idle:
             trio.lowlevel.reschedule(self._idle.pop())
         else:
@@ -56,7 +56,7 @@ class TaskPool:
 
     async def _work(self) -> None:
         """Run jobs, and exit when there are none and enough other workers are idle."""
-        self._coming -= 1
+        self._starting -= 1
         while True:
             try:
                 with trio.CancelScope() as scope:
@@ -83,7 +83,7 @@ class TaskPool:
 
         self._idle.append(task)
         await trio.lowlevel.wait_task_rescheduled(abort)
-        self._coming -= 1
+        self._starting -= 1
 
     @coroutine
     def _run(
@@ -98,8 +98,8 @@ class TaskPool:
                 message = context.run(step, value)
             except StopIteration:
                 return
-            while self._coming < len(self._jobs):
-                self._call_worker()
+            while self._starting < len(self._jobs):
+                self._wake_worker()
             try:
                 step, value = running.send, (yield message)
             except BaseException as error:  # trio throws if the job awaits a foreign awaitable.

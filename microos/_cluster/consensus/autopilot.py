@@ -65,8 +65,8 @@ class AutopilotDriver:
                 continue
             settings = self.settings
             is_changing = self._propose_change()
-            pause = settings.heartbeat_interval if is_changing else settings.election_timeout_max
-            with self.clock.timeout_at(self.clock.now() + pause):
+            interval = settings.heartbeat_interval if is_changing else settings.election_timeout_max
+            with self.clock.timeout_at(self.clock.now() + interval):
                 await self._notified.wait()
 
     def _propose_change(self) -> bool:
@@ -99,12 +99,12 @@ class AutopilotDriver:
             for node_id, follower in leadership.replication.progress.items()
             if (heard := self.consensus.inbox.last_contact(node_id)) is not None
         }
-        answering = [
+        responsive = [
             node_id
             for node_id in configuration.voters
             if node_id == self.node_id or (node_id in progress and progress[node_id].recent_active)
         ]
-        healthy = 2 * len(answering) > len(configuration.voters)
+        healthy = 2 * len(responsive) > len(configuration.voters)
         if not healthy:
             self._healthy_since = None
         elif self._healthy_since is None:

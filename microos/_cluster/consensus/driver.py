@@ -110,9 +110,9 @@ class RaftDriver:
         self._clock = clock = runtime.clock
         self.raft = raft
         self.storage = storage
-        self.inbox = RaftInbox(clock, raft, machines, storage, guard, self._want_turn)
+        self.inbox = RaftInbox(clock, raft, machines, storage, guard, self._schedule_turn)
         self.requests = RaftRequests(
-            clock, settings, raft, machines, storage, self._want_turn, explain_unavailability
+            clock, settings, raft, machines, storage, self._schedule_turn, explain_unavailability
         )
         self._machines = machines
         self._send = send
@@ -124,7 +124,7 @@ class RaftDriver:
         """The most recently sent message, and its frame."""
         self._announcements: dict[NodeId, AppendRequest] = {}
         """For each follower, an append without entries that only carries the commit index."""
-        self._has_answered = False
+        self._has_woken_callers = False
         """Whether local callers have just received results, and may send their next commands."""
         self._arrived: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Received snapshots that the next turn hands to the core, which accepts at most one."""
@@ -133,7 +133,7 @@ class RaftDriver:
         self._is_writing = False
         self._is_awake = False
         """Whether the current task will take the next turn, so that no other needs to be woken."""
-        self._work_wanted = trio.lowlevel.ParkingLot()
+        self._idle_workers = trio.lowlevel.ParkingLot()
         self._progress = trio.Event()
         self._nursery: trio.Nursery
 
@@ -156,7 +156,7 @@ class RaftDriver:
 
     # Requests.
 
-    def evidence(self, node_id: NodeId, rank: int) -> None:
+    def process_exited(self, node_id: NodeId, rank: int) -> None:
         """React to proof that a node's process has exited, by campaigning if it was the leader.
 
         Args:
@@ -167,7 +167,7 @@ class RaftDriver:
         def campaign() -> None:
             if self.raft.leader in (None, node_id) and self.storage.status == "ok":
                 self.raft.campaign(self._clock.now())
-                self._want_turn()
+                self._schedule_turn()
 
         if self.raft.leader == node_id:
             self.raft.forget_leader(self._clock.now())
@@ -176,13 +176,13 @@ class RaftDriver:
     def change(self, change: ConfigurationChange) -> object:
         """Propose a configuration change, and return the core's verdict."""
         outcome = self.raft.change(change, self._clock.now())
-        self._want_turn()
+        self._schedule_turn()
         return outcome
 
     def transfer(self, to: NodeId) -> None:
         """Transfer leadership to another voter, if this node is the leader."""
         self.raft.transfer(to, self._clock.now())
-        self._want_turn()
+        self._schedule_turn()
 
     async def end(self) -> None:
         """Wake all waiters and close the log. Call this after `run` exits at the end of an
@@ -215,10 +215,10 @@ class RaftDriver:
 
     async def run(self) -> None:
         """Participate in the group until cancelled, or until the storage fails."""
-        self._check_level()
+        self._check_cluster_version()
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self.storage.attach(nursery, self._want_turn)
+            self.storage.attach(nursery, self._schedule_turn)
             nursery.start_soon(self._alarm.run)
             nursery.start_soon(self._work)
             nursery.start_soon(self._work)
@@ -235,7 +235,7 @@ class RaftDriver:
                 self._take_turn()
                 if self._is_turn_due:  # Applying a long log takes many turns.
                     await trio.lowlevel.checkpoint()
-            elif self._announcements and not self._has_answered:
+            elif self._announcements and not self._has_woken_callers:
                 self.announce()
             elif self.storage.unwritten and not self._is_writing:
                 self._is_writing = True
@@ -245,26 +245,26 @@ class RaftDriver:
                     self._end(error)
                 self._is_writing = False
             elif self._announcements:
-                self._has_answered = False
+                self._has_woken_callers = False
                 for _ in range(CALLER_STEPS):
                     await trio.lowlevel.checkpoint()
             else:
-                await self._work_wanted.park()
+                await self._idle_workers.park()
         self._nursery.cancel_scope.cancel()
 
-    def _want_turn(self) -> None:
+    def _schedule_turn(self) -> None:
         """Schedule a call to `turn`."""
         if not self._is_turn_due:
             self._is_turn_due = True
             if not self._is_awake:
-                self._work_wanted.unpark()
+                self._idle_workers.unpark()
 
     def _wake(self) -> None:
         """Take a turn directly in the timer's task when a deadline expires."""
         if not self._is_turn_due:
             self._take_turn()
             if self.storage.unwritten or self._announcements:
-                self._work_wanted.unpark()
+                self._idle_workers.unpark()
 
     def _take_turn(self) -> None:
         self._is_turn_due = False
@@ -327,7 +327,7 @@ class RaftDriver:
                 self._on_event(machine, event)
             self.requests.complete_restored()
             self._report_progress()
-            self._check_level()
+            self._check_cluster_version()
         self.storage.unwritten.append(persist)
 
     def _dispatch(self, node_id: NodeId, message: Message) -> None:
@@ -351,17 +351,17 @@ class RaftDriver:
             if pending is not None and done.result is not None:
                 pending.result = done.result
                 pending.done()
-                self._has_answered = True
+                self._has_woken_callers = True
             for machine, event in done.events:
                 self._on_event(machine, event)
             if self._machines.cluster_version > CLUSTER_VERSION:
-                self._check_level()
+                self._check_cluster_version()
                 return
-        self.inbox.pass_on(EntriesApplied(entries[-1].index))
+        self.inbox.deliver(EntriesApplied(entries[-1].index))
         self._report_progress()
         self.storage.snapshot_if_due()
 
-    def _check_level(self) -> None:
+    def _check_cluster_version(self) -> None:
         """Stop this member if later commands may be too new for this version of microos."""
         cluster_version = self._machines.cluster_version
         if cluster_version > CLUSTER_VERSION:
@@ -385,7 +385,7 @@ class RaftDriver:
         batches = await self.storage.write_queued()
         self._is_awake = True
         for batch in batches:
-            self.inbox.pass_on(BatchPersisted(batch.token))
+            self.inbox.deliver(BatchPersisted(batch.token))
         self._is_awake = False
 
     def _end(self, error: Exception) -> None:
@@ -397,4 +397,4 @@ class RaftDriver:
             why = f"the storage has failed; repair it and restart the node: {why}"
         self.storage.set_status("failed", why)
         self.requests.wake_all()
-        self._want_turn()
+        self._schedule_turn()

@@ -117,7 +117,7 @@ class MemberGroup:
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
             on_event=parts.machines.dispatch,
-            on_note=self._noted,
+            on_note=self._on_diagnostic,
             explain_unavailability=self._explain_unavailability,
         )
 
@@ -197,7 +197,7 @@ class MemberGroup:
         yield self._reads.statistics()
         yield from self.snapshots.queues()
 
-    def _noted(self, note: Note) -> None:
+    def _on_diagnostic(self, note: Note) -> None:
         if isinstance(note, BecameLeader):
             self.sessions.expiry.lead(note.term)
         if isinstance(note, BecameLeader | LeaderChanged):
@@ -222,7 +222,7 @@ class MemberGroup:
     def _foreign_command(self, sender: NodeId) -> None:
         name = self._parts.members.gossip.name_of(sender)
         why = "the node has sent a command in the session of another one"
-        self._parts.access_control.report_refusal(
+        self._parts.access_control.report_denial(
             AccessDenied("cluster.session", "", name, why, True)
         )
 

@@ -37,7 +37,7 @@ class RaftInbox:
     _machines: CompositeMachine
     _storage: RaftStorage
     _guard: CommandGuard
-    _want_turn: Callable[[], None]
+    _schedule_turn: Callable[[], None]
 
     def __post_init__(self) -> None:
         self._queue: deque[tuple[Event, NodeId]] = deque()
@@ -65,11 +65,11 @@ class RaftInbox:
         if isinstance(message, InstallSnapshot):
             return  # `RaftDriver` posts it once the snapshot's data has arrived.
         if isinstance(message, HeartbeatResponse | AppendResponse):
-            self.pass_on(message, sender)
+            self.deliver(message, sender)
         else:
             self.post(message, sender)
 
-    def pass_on(self, item: Event, sender: NodeId = NOBODY) -> None:
+    def deliver(self, item: Event, sender: NodeId = NOBODY) -> None:
         """Deliver an event straight to the core if possible, and take a turn only if it has
         effects.
         """
@@ -78,7 +78,7 @@ class RaftInbox:
             return
         self._raft.receive(item, sender, self._clock.now())
         if self._raft.has_effects:
-            self._want_turn()
+            self._schedule_turn()
 
     def post(self, item: Event, sender: NodeId = NOBODY) -> None:
         """Queue an event for the next turn. Raft resends messages that a full inbox drops."""
@@ -86,7 +86,7 @@ class RaftInbox:
             self._drops += 1
             return
         self._queue.append((item, sender))
-        self._want_turn()
+        self._schedule_turn()
 
     def drain(self, now: float) -> None:
         """Hand all queued events to the core."""

@@ -279,7 +279,7 @@ class ReplicatedLog:
         """The cluster version, as applied on this node."""
         return self.group.machines.cluster_version if self.group is not None else 1
 
-    def older_than(self, cluster_version: int) -> tuple[str, ...]:
+    def members_below_version(self, cluster_version: int) -> tuple[str, ...]:
         """Return the names of the members that don't support `cluster_version`."""
         if self.group is None:
             return ()
@@ -303,7 +303,7 @@ class ReplicatedLog:
                 members.
         """
         if self.cluster_version < cluster_version:
-            older = ", ".join(self.older_than(cluster_version))
+            older = ", ".join(self.members_below_version(cluster_version))
             raise UnavailableError(
                 f"{what} needs feature level {cluster_version}, and the cluster has {self.cluster_version}; "
                 + (f"upgrade these nodes first: {older}" if older else "try again in a moment")

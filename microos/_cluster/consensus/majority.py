@@ -44,14 +44,14 @@ def explain_unavailability(
     if failure_tolerance(configuration, able) >= 0:
         return f"no majority of the {len(voters)} voters has answered yet"
 
-    def listed(nodes: Sequence[NodeId]) -> str:
-        texts = []
+    def describe(nodes: Sequence[NodeId]) -> str:
+        descriptions = []
         for node_id in nodes:
             text = (
                 f"{known[node_id].name} ({known[node_id].address})" if node_id in known else node_id
             )
-            texts.append(f"{text}, whose disk is full" if node_id in alive else text)
-        return "; ".join(texts)
+            descriptions.append(f"{text}, whose disk is full" if node_id in alive else text)
+        return "; ".join(descriptions)
 
     missing = [node_id for node_id in voters if node_id not in able]
     # A process that restarts without its data is a new member with the old name.
@@ -64,13 +64,13 @@ def explain_unavailability(
     if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
         return (
             f"the majority is lost: {len(replaced)} of {len(voters)} voters have returned without "
-            f"their data: {listed(replaced)}. Stop this node and run `microos-node recover`"
+            f"their data: {describe(replaced)}. Stop this node and run `microos-node recover`"
         )
     is_scaled_in = any(
         node_id in group and group[node_id].state == "stopped" for node_id in missing
     )
     return (
-        f"no majority: {len(missing)} of {len(voters)} voters are missing: {listed(missing)}. "
+        f"no majority: {len(missing)} of {len(voters)} voters are missing: {describe(missing)}. "
         "Start them, or repair the network; if their addresses have changed, name one of them as a "
         "seed; if their disks are lost, see `microos-node recover --help`"
         + ("; to scale in, start them and remove each with `microos leave`" if is_scaled_in else "")

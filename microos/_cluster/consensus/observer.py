@@ -116,7 +116,7 @@ class ClientGroup:
         self._members = parts.members
         self._registry = registry = parts.machines
         self._begin_log = begin_log
-        self._whole: tuple[FeedSnapshotChunk, list[bytes]] | None = None
+        self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The full snapshot that this node's log will start from."""
         self._log_after = -inf
         """The earliest time at which this node may try to create a log."""
@@ -124,7 +124,7 @@ class ClientGroup:
         self._on_cluster = on_cluster
         self._cluster = b""
         """The ID of the cluster that the state came from."""
-        self._belongs = False
+        self._is_pinned = False
         """Whether this client is pinned to its cluster, and so rejects members of others."""
         self.machines = CompositeMachine(
             1, [m for m in registry.all if m.number not in registry.members_only]
@@ -157,9 +157,9 @@ class ClientGroup:
                 self._members_changed = trio.Event()
                 member = self._chooser.choose(self._members.with_log())
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
-                if self._belongs and is_lost:
+                if self._is_pinned and is_lost:
                     # Its members may have restarted without their data, as a new cluster.
-                    self._belongs = False
+                    self._is_pinned = False
                     self._on_cluster(b"")
                 if member is None:
                     await self._members_changed.wait()
@@ -175,18 +175,18 @@ class ClientGroup:
                     followed_at = self._clock.now()
                 self.source = None
                 # A node that is joining needs the leader to renew its sessions.
-                if not self._is_taken:
+                if not self._is_added:
                     self.leader = None
-                if self._whole is not None and self._begin_log is not None:
-                    whole, self._whole = self._whole, None
-                    if await self._begin_log(*whole):
+                if self._full_snapshot is not None and self._begin_log is not None:
+                    snapshot, self._full_snapshot = self._full_snapshot, None
+                    if await self._begin_log(*snapshot):
                         break
                     self._log_after = self._clock.now() + LOG_RETRY
                 await self._clock.sleep_until(self._clock.now() + RETRY)
             nursery.cancel_scope.cancel()
 
     @property
-    def _is_taken(self) -> bool:
+    def _is_added(self) -> bool:
         """Whether this observer has been added to the group, and should now create a log."""
         members = self.machines.configuration.members()
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
@@ -204,8 +204,8 @@ class ClientGroup:
             MicroosError: If the feed fails.
         """
         # The first message of the stream may be too large for any timeout, so test the link first.
-        began = self._clock.now()
-        await self._calls.attempt(member, PROBE, b"", began + MEMBER_TIMEOUT)
+        started = self._clock.now()
+        await self._calls.attempt(member, PROBE, b"", started + MEMBER_TIMEOUT)
         feed = ItemReceiver[FeedResponse](
             FEED, FeedResponse, clock=self._clock, idle=self._settings.rpc.idle, at_caller=True
         )
@@ -214,7 +214,7 @@ class ClientGroup:
             FeedRequest()
             if self._needs_snapshot
             else FeedRequest(
-                self._cluster, self.machines.epoch, self.machines.applied, self._is_taken
+                self._cluster, self.machines.epoch, self.machines.applied, self._is_added
             )
         )
 
@@ -231,7 +231,7 @@ class ClientGroup:
         async with trio.open_nursery() as nursery:
             self._following = nursery.cancel_scope
             nursery.start_soon(call)
-            nursery.start_soon(self._keep_probing, member, began, feed)
+            nursery.start_soon(self._keep_probing, member, started, feed)
             error: MicroosError | None = None
             try:
                 await self._apply(feed, member)
@@ -242,16 +242,16 @@ class ClientGroup:
             raise error
 
     async def _keep_probing(
-        self, member: NodeId, began: float, feed: ItemReceiver[FeedResponse]
+        self, member: NodeId, started: float, feed: ItemReceiver[FeedResponse]
     ) -> None:
         """End the feed as soon as the member fails to confirm that our state is current."""
         while True:
             # Align with whole seconds, when an idle process wakes up anyway.
-            await self._clock.sleep_until(next_second(began + PROBE_INTERVAL - 1.0))
-            began = self._clock.now()
+            await self._clock.sleep_until(next_second(started + PROBE_INTERVAL - 1.0))
+            started = self._clock.now()
             if self.source is None:
                 continue  # A snapshot is arriving, and the state counts as stale until it has.
-            deadline = began + MEMBER_TIMEOUT
+            deadline = started + MEMBER_TIMEOUT
             try:
                 reply = await self._calls.attempt(member, PROBE, b"", deadline)
                 if not await self._wait_applied(decode_index(reply.body), deadline):
@@ -264,7 +264,7 @@ class ClientGroup:
         chunks: list[bytes] = []
         size = 0
         async for message in feed:
-            self._check_level()
+            self._check_cluster_version()
             match message:
                 case FeedSnapshotChunk():
                     chunks.append(message.data)
@@ -272,10 +272,10 @@ class ClientGroup:
                     if size > limits.SNAPSHOT_MAX:
                         raise RemoteProtocolError("expected a shorter snapshot")
                     if message.is_last and message.mark is not None:
-                        if not self._is_taken or message.mark.index < self.machines.applied:
+                        if not self._is_added or message.mark.index < self.machines.applied:
                             raise RemoteProtocolError("expected no state that begins a log")
                         CompositeMachine(1, self._registry.all).check_snapshot(message.mark, chunks)
-                        self._whole = message, chunks
+                        self._full_snapshot = message, chunks
                         return
                     if message.is_last:
                         before = self._cluster, self.machines.epoch
@@ -284,8 +284,8 @@ class ClientGroup:
                         self.machines.restore(chunks)
                         self._needs_snapshot = False
                         chunks, size = [], 0
-                        self._cluster, self._belongs = message.cluster, False
-                        self._belong()
+                        self._cluster, self._is_pinned = message.cluster, False
+                        self._pin_cluster()
                         if before[0] and before != (message.cluster, message.epoch):
                             self.sessions.end()
                         if before[0] not in (b"", message.cluster):
@@ -299,31 +299,31 @@ class ClientGroup:
                     if self.source is None:
                         self.source = member
                         self.requests.cancel(keep=member)
-                    self._belong()
+                    self._pin_cluster()
                     for entry in message.entries:
-                        self._check_level()
+                        self._check_cluster_version()
                         self.machines.check_next(entry)
                         for machine, event in self.machines.apply(entry).events:
                             self._registry.dispatch(machine, event)
                     if message.leader != (self.leader or ""):
                         self.leader = message.leader or None
                         self.sessions.notify()
-                    if self._is_taken:
+                    if self._is_added:
                         self._applied_moved.unpark_all()
                         return
             self._applied_moved.unpark_all()
 
-    def _check_level(self) -> None:
+    def _check_cluster_version(self) -> None:
         if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
                 f"the cluster uses feature level {self.machines.cluster_version}, and this version of "
                 f"microos supports {CLUSTER_VERSION}; upgrade this node"
             )
 
-    def _belong(self) -> None:
+    def _pin_cluster(self) -> None:
         """Pin this client to its current cluster."""
-        if not self._belongs:
-            self._belongs = True
+        if not self._is_pinned:
+            self._is_pinned = True
             self._on_cluster(self._cluster)
 
     async def wait_caught_up(self) -> None:
@@ -360,7 +360,7 @@ class ClientGroup:
         while True:
             member, following = self.source, self._following
             try:
-                committed = decode_commit_response(await self._ask(COMMIT, data, deadline))
+                committed = decode_commit_response(await self._call_member(COMMIT, data, deadline))
                 break
             except UncertainError:
                 is_sent = True
@@ -393,7 +393,7 @@ class ClientGroup:
         """
         while True:
             try:
-                index = decode_index(await self._ask(BARRIER, b"", deadline))
+                index = decode_index(await self._call_member(BARRIER, b"", deadline))
                 break
             except (UnavailableError, UncertainError) as error:
                 if self._clock.now() + RETRY >= deadline or self._has_ended:
@@ -403,18 +403,18 @@ class ClientGroup:
             raise NoQuorumError("this node has not received the newest state in time")
         return index
 
-    async def _ask(self, endpoint: str, body: bytes, deadline: float) -> bytes:
+    async def _call_member(self, endpoint: str, body: bytes, deadline: float) -> bytes:
         """Call an endpoint on the member that this client follows."""
         if self.source is None:
             raise UnavailableError(self.reason())
         self._in_flight += 1
-        following, patience = self._following, self._clock.now() + MEMBER_TIMEOUT
+        following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
         try:
-            until = min(deadline, patience)
+            until = min(deadline, give_up_at)
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
         except MicroosError as error:
             # A call that only waited behind this node's own calls says nothing about the member.
-            if self._clock.now() >= patience and not isinstance(error, OverloadedError):
+            if self._clock.now() >= give_up_at and not isinstance(error, OverloadedError):
                 following.cancel()  # This member is unresponsive, so follow another one.
             raise
         finally:
@@ -422,17 +422,17 @@ class ClientGroup:
 
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
         """Wait until an entry is visible to local reads, and return False on timeout."""
-        following, patience = self._following, self._clock.now() + MEMBER_TIMEOUT
+        following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
         while self.machines.applied < index:
             if self._has_ended:
                 return False
-            with self._clock.timeout_at(min(deadline, patience)) as scope:
+            with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
                 await self._applied_moved.park()
             if scope.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
                 following.cancel()  # This member lags, so follow another one.
-                patience = inf
+                give_up_at = inf
         return True
 
     # Status.

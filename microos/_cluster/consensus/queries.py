@@ -29,7 +29,7 @@ from microos.rpc.messages import LONG_POLL
 Q = TypeVar("Q")
 R = TypeVar("R")
 
-PATIENCE = Backoff(1.0, inf)
+MEMBER_TIMEOUTS = Backoff(1.0, inf)
 """Seconds to wait for the first member. The timeout doubles after each one that doesn't respond, so
 that a large response can still get through a slow link.
 """
@@ -87,7 +87,7 @@ class MemberQuery(Generic[Q, R]):
         while True:
             await kernel.log.wait_joined(deadline)
             member = self._choose(prefer)
-            until = min(deadline, self._clock.now() + self._wait + PATIENCE.delay(timeouts))
+            until = min(deadline, self._clock.now() + self._wait + MEMBER_TIMEOUTS.delay(timeouts))
             try:
                 if member == kernel.node_id:
                     return await self._confirm_and_respond(request, until)

@@ -85,7 +85,7 @@ class QuorumProbe:
         """Whether this process restarts the only voter itself, so that an outage is brief."""
         calls.serve_inline(PING, self._pong)
 
-    def _pong(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
+    def _pong(self, body: bytes, sender: NodeId, responder: DeferredResponder) -> bytes:
         progress, counts_on = self._log.progress(), self._counts_on(sender)
         return encode(
             QuorumPong(self._calls.handlers.draining, self.is_departing, progress, counts_on)
@@ -127,7 +127,7 @@ class QuorumProbe:
                     self._waits.cancel()
 
     async def _may_have_quorum(self) -> bool:
-        configuration, began = self._log.configuration, self._clock.now()
+        configuration, started = self._log.configuration, self._clock.now()
         is_confirmed = False
 
         async def confirm() -> None:
@@ -143,10 +143,10 @@ class QuorumProbe:
             if configuration.voters and failure_tolerance(configuration, present) >= 0:
                 is_confirmed = True
             else:
-                await self._clock.sleep_until(began + BARRIER_TIMEOUT)
+                await self._clock.sleep_until(started + BARRIER_TIMEOUT)
             nursery.cancel_scope.cancel()
         # If this process was stalled itself, the responses may still be in its socket buffers.
-        return is_confirmed or self._clock.now() > began + self._timeout + BARRIER_TIMEOUT
+        return is_confirmed or self._clock.now() > started + self._timeout + BARRIER_TIMEOUT
 
     async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, QuorumPong]:
         """Ping nodes concurrently, and return the responses that arrive in time."""

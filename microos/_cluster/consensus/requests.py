@@ -62,7 +62,7 @@ class RaftRequests:
     _raft: Raft
     _machines: CompositeMachine
     _storage: RaftStorage
-    _want_turn: Callable[[], None]
+    _schedule_turn: Callable[[], None]
     _explain_unavailability: Callable[[NodeId | None, Configuration], str]
 
     def __post_init__(self) -> None:
@@ -107,7 +107,7 @@ class RaftRequests:
             raise RejectedError(f"command {key} is waiting already; use a new sequence")
         done = trio.Event()
         pending = self.commands[key] = PendingCommand(data, done.set)
-        self._want_turn()
+        self._schedule_turn()
         try:
             with self._clock.timeout_at(deadline):
                 await done.wait()
@@ -152,7 +152,7 @@ class RaftRequests:
     def propose_as_leader(self, command: LogCommand) -> bool:
         """Append a command only if this node is the leader, and return whether it was appended."""
         proposal = self._raft.propose([encode(command)], self._clock.now(), leader_only=True)
-        self._want_turn()
+        self._schedule_turn()
         return not isinstance(proposal, ProposalDropped)
 
     @property
@@ -214,7 +214,7 @@ class RaftRequests:
         self.reads[self._context] = read
         read.retry_at = self._clock.now() + self._raft.election_timeout
         self._raft.read(self._context, self._clock.now())
-        self._want_turn()
+        self._schedule_turn()
 
     def retry_reads(self, now: float) -> None:
         for context, read in list(self.reads.items()):
@@ -260,4 +260,4 @@ class RaftRequests:
         for read in self.reads.values():
             if read.index is None:
                 read.retry_at = -inf
-        self._want_turn()
+        self._schedule_turn()

@@ -102,7 +102,7 @@ class RaftRole:
             self._streamer = StateStreamer(local, calls, log, parts.machines)
             shutdown.on_stop(lambda deadline: self._streamer.end())
             calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
-            calls.serve(HAS_VACANCY, self._has_place, while_draining=True)
+            calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)
 
     async def replay(self, log: OpenLog) -> Replayed:
         return log, await replay(log, self._parts.machines.all)
@@ -110,7 +110,7 @@ class RaftRole:
     async def run(self, recovered: Replayed | None) -> None:
         """Find or bootstrap a cluster if necessary, and participate until the storage fails."""
         if self._local.only_follows:
-            await self._follow(self._use(ClientGroup(self._parts, on_cluster=self._belong_to)))
+            await self._follow(self._use(ClientGroup(self._parts, on_cluster=self._pin_cluster)))
             return
         if recovered is None:
             cluster = await self._finder.run(self._readiness.report_disk)
@@ -148,17 +148,17 @@ class RaftRole:
         """
         epochs = self._epochs
         group = self._enter_group(log, machines)
-        has_place = True
+        has_room = True
 
-        async def leave_without_place() -> None:
+        async def leave_if_no_room() -> None:
             nonlocal has_place
-            await self._wait_place_lost(group)
-            has_place = False
+            await self._wait_no_room(group)
+            has_room = False
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             epochs.begin(nursery.cancel_scope)
-            nursery.start_soon(leave_without_place)
+            nursery.start_soon(leave_if_no_room)
             nursery.start_soon(self._ring.proposer.run)
             nursery.start_soon(self._become_ready, group)
             nursery.start_soon(epochs.follow, group)
@@ -166,7 +166,7 @@ class RaftRole:
             nursery.cancel_scope.cancel()
         open_next = epochs.open_next
         if open_next is None:
-            return None if has_place else await self._observe(group)
+            return None if has_room else await self._observe(group)
         self._log.caught_up.set()  # Wakes the waiters, which then wait for the next epoch.
         self._use(None)
         self._log.joined, self._log.caught_up = trio.Event(), trio.Event()
@@ -180,7 +180,7 @@ class RaftRole:
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:
             self._telemetry.note("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
-        self._members.gossip.ask(announce_cluster(identity.cluster, identity.epoch))
+        self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
         sessions = earlier.sessions if earlier is not None else None
         group = self._use(MemberGroup(self._parts, log, machines, self._log.caught_up, sessions))
@@ -191,7 +191,7 @@ class RaftRole:
         self._log.joined.set()
         return group
 
-    async def _wait_place_lost(self, group: MemberGroup) -> None:
+    async def _wait_no_room(self, group: MemberGroup) -> None:
         """Poll every second until the group has no room for this node."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -209,7 +209,7 @@ class RaftRole:
                 if not _decode_bool(reply.body):
                     return
 
-    async def _has_place(self, call: IncomingCall) -> bytes:
+    async def _has_vacancy(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         # A member that is cut off doesn't know the current configuration.
         await group.barrier(call.deadline)
@@ -265,7 +265,7 @@ class RaftRole:
             await group.run()
             nursery.cancel_scope.cancel()
 
-    def _belong_to(self, cluster: bytes) -> None:
+    def _pin_cluster(self, cluster: bytes) -> None:
         """Accept only members of one cluster, or of any cluster if the id is empty."""
         files = self._local.files
         if not cluster and not self._local.settings.client:
@@ -273,7 +273,9 @@ class RaftRole:
         if cluster and cluster != files.identity.cluster:
             self._telemetry.note("node", ClusterEstablished(cluster.hex()))
         files.identity = msgspec.structs.replace(files.identity, cluster=cluster)
-        self._members.gossip.ask(lambda gossip, now: gossip.set_cluster(cluster_tag(cluster), now))
+        self._members.gossip.update(
+            lambda gossip, now: gossip.set_cluster(cluster_tag(cluster), now)
+        )
 
     # In every role.
 

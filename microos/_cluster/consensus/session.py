@@ -36,7 +36,7 @@ class NodeSession:
             self.end("expired")
         return self._ended
 
-    def why_lost(self) -> str:
+    def peek_lost(self) -> str:
         """Like `lost`, but thread-safe, because it never runs the `on_lost` callbacks."""
         return self._ended or ("expired" if self._now() >= self.deadline else "")
 

@@ -397,7 +397,7 @@ class SessionManager:
             case KeepAliveRequest(origin="") if leader and leader != sender:
                 self._forward(message, leader, origin=sender)
             case KeepAliveResponse(origin=""):
-                self._answered(message, sender)
+                self._handle_response(message, sender)
             case KeepAliveResponse() if sender == leader and message.origin != self._node:
                 self._forward(message, message.origin, origin=NodeId(""))
             case _:
@@ -410,11 +410,11 @@ class SessionManager:
 
     def _respond(self, answer: KeepAliveResponse, to: NodeId) -> None:
         if to == self._node:
-            self._answered(answer, to)
+            self._handle_response(answer, to)
         else:
             self._send(to, Channel.SESSION, encode(answer))
 
-    def _answered(self, answer: KeepAliveResponse, sender: NodeId) -> None:
+    def _handle_response(self, answer: KeepAliveResponse, sender: NodeId) -> None:
         sent, to = self._sent.get(answer.number, (0.0, None))
         if to != sender:
             return

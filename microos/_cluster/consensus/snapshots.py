@@ -81,7 +81,7 @@ class _IncomingTransfer(msgspec.Struct):
 
 class _OutgoingTransfer:
     def __init__(self) -> None:
-        self.got = 0
+        self.acknowledged = 0
         self.moved = trio.Event()
 
 
@@ -142,8 +142,8 @@ class SnapshotTransfers:
         self, node_id: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
     ) -> bool:
         sent = 0
-        while outgoing.got < len(data):
-            while sent < min(len(data), outgoing.got + WINDOW * limits.SNAPSHOT_CHUNK):
+        while outgoing.acknowledged < len(data):
+            while sent < min(len(data), outgoing.acknowledged + WINDOW * limits.SNAPSHOT_CHUNK):
                 piece = SnapshotPiece(transfer, sent, data[sent : sent + limits.SNAPSHOT_CHUNK])
                 if not self._send(node_id, Channel.SNAPSHOT, encode(piece)):
                     return False
@@ -151,7 +151,7 @@ class SnapshotTransfers:
             outgoing.moved = trio.Event()
             with self._clock.timeout_at(self._clock.now() + PROGRESS_TIMEOUT) as scope:
                 await outgoing.moved.wait()
-            if scope.cancelled_caught or outgoing.got < 0:
+            if scope.cancelled_caught or outgoing.acknowledged < 0:
                 return False
         return True
 
@@ -170,10 +170,10 @@ class SnapshotTransfers:
             case SnapshotAck(transfer, size):
                 outgoing = self._outgoing.get(transfer)
                 if outgoing is not None:
-                    outgoing.got = size if size < 0 else max(outgoing.got, size)
+                    outgoing.acknowledged = size if size < 0 else max(outgoing.acknowledged, size)
                     outgoing.moved.set()
             case SnapshotPiece():
-                self._take(message, sender)
+                self._receive_piece(message, sender)
 
     def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
         """Discard a transfer that is still at `size` bytes, or else schedule another check."""
@@ -188,7 +188,7 @@ class SnapshotTransfers:
             lambda: self._drop_if_abandoned(incoming, size),
         )
 
-    def _take(self, piece: SnapshotPiece, sender: NodeId) -> None:
+    def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
         incoming = self._incoming
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             return

@@ -75,7 +75,7 @@ class RaftStorage:
         """Accepted snapshots that haven't been written yet."""
         self._snapshotting = False
         self._nursery: trio.Nursery
-        self._want_turn: Callable[[], None]
+        self._schedule_turn: Callable[[], None]
         self.unwritten: list[PersistBatch] = []
         self.compaction: SnapshotMark | None = None
         """A new snapshot. The next turn drops the entries that it covers."""
@@ -85,9 +85,9 @@ class RaftStorage:
         self.failure = ""
         """Why `status` isn't `ok`."""
 
-    def attach(self, nursery: trio.Nursery, want_turn: Callable[[], None]) -> None:
+    def attach(self, nursery: trio.Nursery, schedule_turn: Callable[[], None]) -> None:
         """Write snapshots in `nursery`, and request a turn of the driver after each one."""
-        self._nursery, self._want_turn = nursery, want_turn
+        self._nursery, self._schedule_turn = nursery, schedule_turn
 
     def add_snapshot(self, mark: SnapshotMark, chunks: tuple[bytes, ...]) -> None:
         """Keep a snapshot from the leader until the batch that refers to it is written."""
@@ -211,4 +211,4 @@ class RaftStorage:
         self.bytes_since_mark = max(0, self.bytes_since_mark - size)
         if self._mark is None or self._mark.index < mark.index:
             self._mark = self.compaction = mark
-            self._want_turn()
+            self._schedule_turn()

@@ -134,7 +134,7 @@ class StateStreamer:
         results = call.streams.results
         with self._streams.open():
             if follow.needs_all:
-                for chunk in self._whole_state(group):
+                for chunk in self._full_snapshot(group):
                     await results.send(encode(chunk))
                 results.end()
                 await results.wait_arrived()
@@ -180,7 +180,7 @@ class StateStreamer:
             position = entries[-1].index if entries else position
             yield FeedEntries(leader, tuple(map(self._for_client, entries))), position
 
-    def _whole_state(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
+    def _full_snapshot(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
         machines = group.machines
         term = group.consensus.raft.log.term(machines.applied)
         if term is None:

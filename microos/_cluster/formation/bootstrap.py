@@ -106,9 +106,9 @@ class Bootstrapper:
                 state = encode(effects.persist)
                 write = partial(write_small, self._runtime.disk, FILE, state)
                 await retry_while_full(self._clock, write, self._on_note)
-            for address, answer in effects.messages:
+            for address, response in effects.messages:
                 if address in acceptors:
-                    self._send(acceptors[address], Channel.BOOTSTRAP, encode(answer))
+                    self._send(acceptors[address], Channel.BOOTSTRAP, encode(response))
             for note in effects.notes:
                 self._on_note(note)
             if effects.bootstrapped is not None:

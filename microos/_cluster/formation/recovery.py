@@ -50,7 +50,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """The ID and name of each other member that this node knew."""
     unconfirmed: int
     """The number of trailing entries that are kept although they may never have been committed."""
-    left_out: tuple[SkippedEntry, ...]
+    skipped: tuple[SkippedEntry, ...]
 
 
 async def recover(
@@ -80,7 +80,7 @@ async def recover(
             "the data directory contains no state of a cluster; recover the cluster from another "
             "node, or restore a backup"
         )
-    state, left_out = replay_all(log, machines)
+    state, skipped = replay_all(log, machines)
     remembered = await files.remembered()
     members = remembered.members if remembered is not None else ()
     names = {m.node_id: m.name for m in members}
@@ -93,7 +93,7 @@ async def recover(
         tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
         tuple((m.node_id, m.name) for m in members if m.state is not MemberState.LEFT),
         log.log.last_index - min(log.hard_state.commit, log.log.last_index),
-        left_out,
+        skipped,
     )
     if confirmed:
         await save_files()
@@ -107,22 +107,22 @@ def replay_all(
     log: OpenLog, machines: Sequence[StateMachine]
 ) -> tuple[CompositeMachine, tuple[SkippedEntry, ...]]:
     """Apply every entry, and return the resulting state and the entries that were skipped."""
-    left_out: dict[Index, SkippedEntry] = {}
+    skipped: dict[Index, SkippedEntry] = {}
     while True:
         state = CompositeMachine(log.epoch, machines)
         state.restore(log.snapshot)
         for entry in log.log.slice(Index(state.applied + 1), log.log.last_index):
-            if entry.index in left_out:
+            if entry.index in skipped:
                 state.applied = entry.index
                 continue
             try:
                 state.apply(entry)
             except Exception as error:
                 # The failed entry may have been partly applied, so start over without it.
-                left_out[entry.index] = _skipped_entry(entry, error, machines)
+                skipped[entry.index] = _skipped_entry(entry, error, machines)
                 break
         else:
-            return state, tuple(left_out.values())
+            return state, tuple(skipped.values())
 
 
 def _skipped_entry(

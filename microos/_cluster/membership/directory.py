@@ -105,18 +105,18 @@ class MemberDirectory:
             raise LimitError(
                 f"expected a record of at most {limits.RECORD_MAX} bytes, found {len(record)}"
             )
-        self.gossip.ask(lambda gossip, now: gossip.announce(record, now))
+        self.gossip.update(lambda gossip, now: gossip.announce(record, now))
 
-    def meet(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
+    def update_seeds(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
         """Change the addresses at which gossip joins: those of seeds and of sibling workers."""
         others = [address for address in added if address != self._local.address]
         # Joining would announce a departing node as alive again.
         if (others or removed) and not self.is_departing:
-            self.gossip.ask(lambda gossip, now: gossip.join(others, now, removed))
+            self.gossip.update(lambda gossip, now: gossip.join(others, now, removed))
 
     def forget(self, node_id: NodeId) -> None:
         """Announce that another member has left. If it is still alive, it refutes that."""
-        self.gossip.ask(lambda gossip, now: gossip.forget(node_id, now))
+        self.gossip.update(lambda gossip, now: gossip.forget(node_id, now))
 
     def _is_revoked(self, node_id: NodeId) -> bool:
         member = self._keys.members.get(node_id) if self._keys is not None else None

@@ -110,7 +110,7 @@ class GossipDriver:
                 remembered = self.core.take()
                 if remembered.persist is not None:
                     await self._write(remembered.persist)
-                nursery.start_soon(self._keep_file)
+                nursery.start_soon(self._save_member_file)
                 nursery.start_soon(self._alarm.run)
                 nursery.start_soon(self._listen)
                 self.turn()
@@ -130,20 +130,20 @@ class GossipDriver:
         try:
             packet = unpack_datagram(data, self.label, self.keyring)
         except WrongClusterError:
-            self._refuse(source, "wrong_cluster")
+            self._drop(source, "wrong_cluster")
             return
         except DecryptionError as error:
-            self._refuse(source, error.reason)
+            self._drop(source, error.reason)
             return
         except RemoteProtocolError:
-            self._refuse(source, "foreign")
+            self._drop(source, "foreign")
             return
         if self.keyring is None:
             self._packet(packet, source)
             return
         verdict = self._replay_guard.receive(packet, source)
         if verdict.is_replay:
-            self._refuse(source, "replayed")
+            self._drop(source, "replayed")
         if verdict.contact:
             self._send(verdict.contact, source, is_contact=True)
         for taken in verdict.accepted:
@@ -154,7 +154,7 @@ class GossipDriver:
         try:
             messages, skipped = decode_datagram(packet.payload)
         except RemoteProtocolError:
-            self._refuse(source, "foreign")
+            self._drop(source, "foreign")
             return
         self.runtime.counters["datagrams.skipped_messages"] += skipped
         sender = GossipSender(packet.sender, source, None)
@@ -167,7 +167,7 @@ class GossipDriver:
         )
         self.udp.send(packet, to)
 
-    def _refuse(self, source: Address, what: str) -> None:
+    def _drop(self, source: Address, what: str) -> None:
         self.runtime.counters[f"datagrams.{what}"] += 1
         self.links.note_foreign(source, what)
 
@@ -187,7 +187,7 @@ class GossipDriver:
         self.core.receive(lost, GossipSender(boot, address, node_id), self._clock.now())
         self.turn()
 
-    def ask(self, request: Callable[[Gossip, float], None]) -> None:
+    def update(self, request: Callable[[Gossip, float], None]) -> None:
         """Apply an operation such as `join` or `announce` to the core, and carry out its
         effects.
         """
@@ -243,7 +243,7 @@ class GossipDriver:
         self.core.receive(dialled, sender, self._clock.now())
         self.turn()
 
-    async def _keep_file(self) -> None:
+    async def _save_member_file(self) -> None:
         while True:
             while self._remember is None:
                 self._remember_awake = trio.Event()

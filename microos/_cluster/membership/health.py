@@ -117,7 +117,7 @@ class HealthAnnouncer:
     def _announce(self, **changes: object) -> None:
         self._advert = msgspec.structs.replace(self._advert, **changes)
         body = encode(self._advert)
-        self._membership.ask(lambda gossip, now: gossip.set_state(STATE_HEALTH, body, now))
+        self._membership.update(lambda gossip, now: gossip.set_state(STATE_HEALTH, body, now))
 
 
 def name_hash(name: str) -> int:

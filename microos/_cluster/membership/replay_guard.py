@@ -94,10 +94,10 @@ class ReplayGuard:
     def _contact(self, packet: Datagram) -> PacketVerdict:
         if len(packet.payload) != _CONTACT.size:
             return PacketVerdict()
-        receiver, answer, challenge = _CONTACT.unpack(packet.payload)
+        receiver, response, challenge = _CONTACT.unpack(packet.payload)
         if receiver != self._me:
             return PacketVerdict()
-        accepted = self._accept(packet, answer)
+        accepted = self._accept(packet, response)
         if not challenge:
             return PacketVerdict(accepted)
         # Piggyback our own challenge on the response, so that the handshake takes three packets.
@@ -105,10 +105,10 @@ class ReplayGuard:
         ours = 0 if known else self._challenge(packet.sender).challenge
         return PacketVerdict(accepted, _CONTACT.pack(packet.sender, challenge, ours))
 
-    def _accept(self, packet: Datagram, answer: int) -> Sequence[Packet]:
+    def _accept(self, packet: Datagram, response: int) -> Sequence[Packet]:
         """Accept the sender if its response is correct, and return its buffered packets."""
         waiting = self._waiting.get(packet.sender)
-        if waiting is None or answer != waiting.challenge:
+        if waiting is None or response != waiting.challenge:
             return ()
         del self._waiting[packet.sender]
         self._replays.begin(packet.sender, packet.counter, RECENT)

@@ -106,4 +106,4 @@ class RingOwnership:
         """
         incarnation, boot = self.machine.state.newest.get(self.owner.node_id, (0, self.owner.boot))
         if boot != self.owner.boot:
-            self._members.gossip.ask(lambda gossip, now: gossip.supersede(incarnation, now))
+            self._members.gossip.update(lambda gossip, now: gossip.supersede(incarnation, now))

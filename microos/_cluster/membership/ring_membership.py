@@ -140,7 +140,7 @@ class RingMembership:
     def _announce(self, **changes: object) -> None:
         self._own = msgspec.structs.replace(self._own, **changes)
         body = encode(self._own)
-        self._membership.ask(lambda gossip, now: gossip.set_state(STATE_RING, body, now))
+        self._membership.update(lambda gossip, now: gossip.set_state(STATE_RING, body, now))
 
     def with_log(self) -> list[NodeId]:
         """Return the live members that hold a replica of the log. Cost: O(members).

@@ -70,7 +70,7 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
         """The complete, immutable state."""
         self.ring = Ring()
         """An immutable snapshot for lookups, as applied by this member."""
-        self._frozen = b""
+        self._encoded = b""
 
     def execute(
         self, command: RingCommand, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -80,7 +80,7 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
             self.state, command, Revision(pack_position(stamp.epoch, stamp.index))
         )
         if applied.state is not self.state:
-            self._become(applied.state)
+            self._set_state(applied.state)
         if isinstance(applied.result, RingCommandRejected):
             raise error_from_name(
                 applied.result.error, applied.result.message, applied.result.reason
@@ -94,15 +94,15 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
     # Snapshots and invariants.
 
     def dump(self) -> msgspec.Raw:
-        return msgspec.Raw(self._frozen)  # The ring's core encodes and validates its own state.
+        return msgspec.Raw(self._encoded)  # The ring's core encodes and validates its own state.
 
     def load(self, state: msgspec.Raw) -> None:
-        self._become(decode_state(bytes(state)) if state else RingState())
+        self._set_state(decode_state(bytes(state)) if state else RingState())
 
-    def _become(self, state: RingState) -> None:
+    def _set_state(self, state: RingState) -> None:
         self.state = state
         self.ring = state.ring(self.ring)
-        self._frozen = _frozen(state)
+        self._encoded = _encoded(state)
         self._on_change(self.ring)
 
     def check(self) -> None:
@@ -110,10 +110,10 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
         self.state.check()
         self.ring.check()
         assert self.ring == self.state.ring()
-        assert self._frozen == _frozen(self.state)
+        assert self._encoded == _encoded(self.state)
 
 
-def _frozen(state: RingState) -> bytes:
+def _encoded(state: RingState) -> bytes:
     return encode_state(state) if state.revision else b""
 
 
@@ -155,7 +155,7 @@ class OwnershipProposer:
             self._planner.receive(report, self.clock.now())
             self.notify()
 
-    def reported(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
+    def reported(self, body: bytes, sender: NodeId, responder: DeferredResponder) -> bytes:
         """Serve a call to `REPORT`.
 
         Raises:
@@ -177,8 +177,8 @@ class OwnershipProposer:
             if self._planner is None:
                 self._planner = RingPlanner(self.settings)
             if not await self._plan(self._planner):
-                pause = min(self._planner.deadline, next_second(self.clock.now()))
-                with self.clock.timeout_at(pause):
+                wake_at = min(self._planner.deadline, next_second(self.clock.now()))
+                with self.clock.timeout_at(wake_at):
                     await self._notified.wait()
 
     async def _plan(self, planner: RingPlanner) -> bool:

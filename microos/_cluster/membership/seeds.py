@@ -50,7 +50,7 @@ class SeedResolver:
                 return  # Joining now would announce this node as alive again.
             self._found[seed] = found
             known = self._addresses()
-            self._members.meet(
+            self._members.update_seeds(
                 [each for each in found if each not in before],
                 [each for each in before if each not in known],
             )
@@ -60,8 +60,8 @@ class SeedResolver:
     async def keep_resolving(self) -> None:
         """Repeat `resolve` while a name is unresolved or a seed is missing."""
         while not self._members.is_departing:
-            pause = self._settings.gossip.reconnect_interval
-            await self._clock.sleep_until(self._clock.now() + pause)
+            interval = self._settings.gossip.reconnect_interval
+            await self._clock.sleep_until(self._clock.now() + interval)
             if not self.resolved.is_set() or self._members.gossip.core.seeds_missing():
                 await self.resolve()
 
@@ -88,8 +88,8 @@ class SeedResolver:
         found = [f"{seed} does not resolve to an address" for seed in unresolved]
         # Seeds with the same problem share a sentence, and rejections come first.
         alike: dict[str, list[str]] = {}
-        for address, answer in sorted(missing.items(), key=lambda each: not each[1].is_refusal):
-            problem = self._problem(answer, me, name)
+        for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_refusal):
+            problem = self._problem(attempt, me, name)
             if problem:
                 alike.setdefault(problem, []).append(str(address))
         return found + [f"{', '.join(seeds)}: {problem}" for problem, seeds in alike.items()]
@@ -105,10 +105,10 @@ class SeedResolver:
             ]
         return []
 
-    def _problem(self, answer: JoinOutcome, me: Address, name: str) -> str:
+    def _problem(self, attempt: JoinOutcome, me: Address, name: str) -> str:
         """Explain a join outcome, or return an empty string if the seed just needs more time."""
         label = self._settings.cluster
-        match answer.outcome:
+        match attempt.outcome:
             case "ok" | "rejected:leave":
                 return ""
             case "refused":
@@ -122,10 +122,10 @@ class SeedResolver:
             case "failed":
                 return "cannot be reached"
             case "rejected:name":
-                if answer.holder == me:
+                if attempt.holder == me:
                     return f"the name {name!r} still belongs to the process that listened here"
                 return (
-                    f"the name {name!r} is taken by the node at {answer.holder}; "
+                    f"the name {name!r} is taken by the node at {attempt.holder}; "
                     "choose another name"
                 )
             case "rejected:cluster":
@@ -156,7 +156,7 @@ class SeedResolver:
             case outcome:
                 return f"refuses this node ({outcome.removeprefix('rejected:')})"
 
-    def waiting(self, me: Address, *, is_well: bool) -> str:
+    def waiting(self, me: Address, *, seeds_ok: bool) -> str:
         """Describe what this node is waiting for before it can belong to a cluster.
 
         Args:
@@ -168,7 +168,7 @@ class SeedResolver:
             return "waiting for the worker that holds the shared directory"
         if self._settings.bootstrap == "join" or self._is_only_a_name():
             return f"waiting for a cluster at one of the seeds {seeds}"
-        if is_well and me not in self.acceptors():
+        if seeds_ok and me not in self.acceptors():
             return (
                 f"waiting for the seeds {seeds} to create a cluster; this node is not one of them, "
                 "and all nodes need the same list"

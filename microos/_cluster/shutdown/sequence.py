@@ -146,7 +146,7 @@ class ShutdownSequence:
         await self._drain()
         self._members.is_departing = True
         await self._hand_over_vote(is_permanent=is_permanent)
-        self._members.gossip.ask(lambda gossip, now: gossip.leave(now))
+        self._members.gossip.update(lambda gossip, now: gossip.leave(now))
         deadline = self._clock.now() + SPREAD_TIMEOUT
         with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
             await self._is_spread.wait()

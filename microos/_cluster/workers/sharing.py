@@ -128,7 +128,7 @@ class DirectorySharing:
     async def _accompany(self, own: Kernel, member: Kernel) -> None:
         """Connect the member that this process has just started to all workers, until cancelled."""
         own.telemetry.note("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
-        member.members.meet([own.local.address], [])
+        member.members.update_seeds([own.local.address], [])
         try:
             with suppress(OSError):  # The member still dials the siblings itself.
                 addresses = [own.local.address, member.local.address]
@@ -153,7 +153,7 @@ class DirectorySharing:
                 live, ended = await self._siblings.read()
                 self._has_had_siblings |= len(live) > 1
                 found = [address for sibling in live for address in sibling.addresses]
-                node.members.meet(
+                node.members.update_seeds(
                     [a for a in found if a not in known], [a for a in known if a not in found]
                 )
                 known, is_done = found, True

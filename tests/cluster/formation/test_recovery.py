@@ -108,7 +108,7 @@ def test_survivors_of_a_lost_majority_continue_in_a_new_epoch(seed: int) -> None
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 
-        assert (found.epoch, found.left_out, len(found.voters)) == (1, (), 5)
+        assert (found.epoch, found.skipped, len(found.voters)) == (1, (), 5)
         assert sorted(name for _, name in found.others) == ["n1", "n2", "n3", "n4"]
         await cluster.wait_until(
             lambda: cluster[1].statistics().leader == "n0", 30.0, "the other survivor joined"
@@ -164,11 +164,11 @@ def test_recovery_leaves_out_an_entry_that_cannot_be_applied(
         cluster.crash(0)
         monkeypatch.setattr(ConfigMachine, "apply", fail)
 
-        (left_out,) = (await recover(cluster, 0)).left_out
+        (skipped,) = (await recover(cluster, 0)).skipped
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 
-        assert (left_out.machine, left_out.why) == ("config", "KeyError: 'poison'")
+        assert (skipped.machine, skipped.why) == ("config", "KeyError: 'poison'")
         await cluster[0].wait_ready()
         assert cluster[0].config.paths() == ("after", "before")
 

@@ -154,7 +154,7 @@ class GroupMember:
     def is_sure(self) -> bool:
         """Return whether the process runs and its session is valid."""
         runs = self._host.is_running(self._boot) and not self._host.gate.paused
-        return runs and not self._session.why_lost()
+        return runs and not self._session.peek_lost()
 
     async def run(self) -> None:
         """Handle events until the session is lost or the time to leave has come."""
