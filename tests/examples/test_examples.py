@@ -196,13 +196,18 @@ def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) 
         order = {"id": "o-7", "item": "book", "count": 2, "card": "4711"}
         eventually(lambda: call("orders.place", order), "orders.place succeeds")
 
-        def succeeded() -> list[dict[str, Any]]:
-            """Return the traces without an error. An order may fail until it finds all services."""
-            found = node.ask("traces", service="orders")["traces"]
-            return [trace for trace in found if not trace.get("error")]
+        # The trace of the first order may include attempts that failed before `orders` had
+        # discovered the other services.
+        call("orders.place", {**order, "id": "o-9"})
 
-        (placed, *_) = eventually(succeeded, "the trace is found")
-        assert logged(placed["id"], 3) == [
+        def succeeded() -> list[str]:
+            lines = node.ask("logs", text="order placed")["lines"]
+            wanted = {line["trace"] for line in lines if line["fields"]["order"] == "o-9"}
+            found = node.ask("traces", service="orders")["traces"]
+            return [each["id"] for each in found if each["id"] in wanted and not each.get("error")]
+
+        (placed,) = eventually(succeeded, "the trace is found")
+        assert logged(placed, 3) == [
             ("stock", "items taken"),
             ("payments", "charging a card"),
             ("orders", "order placed"),

@@ -440,6 +440,22 @@ def test_recycled_workers_lose_nothing(machine: Machine, settings: dict[str, str
 
 
 @pytest.mark.system
+def test_a_reload_keeps_in_memory_data_although_the_new_worker_imports_slowly(
+    machine: Machine,
+) -> None:
+    server = machine.serve(WSGI, "gunicorn --timeout 120")
+    old = set(machine.settled(1))
+    machine.request("PATCH", "/listings/book", {"title": "Dune"})
+
+    slow_import = "import time\nend = time.monotonic() + 12\nwhile time.monotonic() < end: pass\n"
+    (machine.path / "shop.py").write_text(slow_import + WSGI)
+    server.send_signal(signal.SIGHUP)
+
+    machine.settled(1, without=old)
+    assert machine.request("PATCH", "/listings/book", {"cents": 5}) == {"title": "Dune", "cents": 5}
+
+
+@pytest.mark.system
 def test_one_worker_outlives_the_crash_of_all_others(machine: Machine) -> None:
     processes = [machine.script("work()", data_dir="data") for _ in range(3)]
     assert len({clusters(process, 1)[0] for process in processes}) == 1

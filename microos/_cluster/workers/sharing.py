@@ -188,19 +188,23 @@ class DirectorySharing:
         gunicorn's SIGHUP, and when evenly loaded workers reach their request limit together.
         """
         siblings, clock = self._siblings, own.runtime.clock
-        if siblings.parent is None:
+        if siblings.parent is None or own.settings.client or not own.settings.ring.participate:
             return
-        deadline = clock.now() + REPLACEMENT_STARTUP
+        began = clock.now()
         # A server starts a replacement only after the old worker has exited, so one must go first.
         is_replaced = self._has_had_siblings and has_reached_request_limit()
         with suppress(OSError):
-            while own.readiness.is_ready and clock.now() < deadline:
+            while own.readiness.is_ready:
+                waited = clock.now() - began
+                if waited >= max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP):
+                    return
                 able = [
                     v.node_id
                     for v in own.members.adverts.views()
                     if v.state == "alive" and v.participate
                 ]
-                if await siblings.try_to_stop(able, expects_replacement=is_replaced):
+                is_expected = is_replaced and waited < REPLACEMENT_STARTUP
+                if await siblings.try_to_stop(able, expects_replacement=is_expected):
                     return
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
 

@@ -41,8 +41,9 @@ T = TypeVar("T")
 SUBDIRECTORY = "workers"
 
 REPLACEMENT_STARTUP = 10.0
-"""Seconds that a new worker may take to open its node while a stopping one waits for it. The wait
-needs a bound because a `blocking.lazy` node opens only when it is first used."""
+"""Seconds that a new worker may sit idle without opening its node before a stopping worker gives up
+on it. The wait needs a bound because a `blocking.lazy` node opens only when it is first used. Time
+spent running or waiting for a CPU doesn't count, so slow imports on a busy machine lose no data."""
 
 TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
 """Modules whose child processes run unrelated tests, although they look like workers."""
@@ -273,7 +274,7 @@ class Siblings:
                 staying = self.staying(live)
                 if not any(sibling.node_id in able for sibling in staying):
                     known = {sibling.pid for sibling in (*live, *ended.values()) if sibling}
-                    if staying or expects_replacement or self._started_recently() - known:
+                    if staying or expects_replacement or self._starting_workers() - known:
                         return False
                 self._own = msgspec.structs.replace(self._own, is_stopping=True)
                 self._write()
@@ -355,18 +356,17 @@ class Siblings:
                 ended[path] = found
         return live, ended
 
-    def _started_recently(self) -> set[int]:
-        """Return the PIDs of the server's recently spawned children that are newer than this
-        node.
-        """
+    def _starting_workers(self) -> set[int]:
+        """Return the server's processes that are newer than this node and may be starting."""
         found = set()
-        since = max(self._began, time.clock_gettime(time.CLOCK_BOOTTIME) - REPLACEMENT_STARTUP)
+        now = time.clock_gettime(time.CLOCK_BOOTTIME)
         for children in Path(f"/proc/{self.parent}/task").glob("*/children"):
             with suppress(OSError):
                 for pid in map(int, children.read_text().split()):
                     stat = _stat(pid)
                     began = int(stat.get(START_TIME, 0)) / os.sysconf("SC_CLK_TCK")
-                    if began > since and stat[STATE] != "Z":
+                    is_new = began > self._began and stat[STATE] != "Z"
+                    if is_new and now - began - _runnable_seconds(pid) < REPLACEMENT_STARTUP:
                         found.add(pid)
         return found
 
@@ -448,6 +448,15 @@ def _stat(pid: int) -> dict[int, str]:
     except OSError:
         return {}
     return dict(enumerate(line.rpartition(b")")[2].decode().split(), start=3))
+
+
+def _runnable_seconds(pid: int) -> float:
+    """Return how long a process has run or waited for a CPU, or 0 if the kernel doesn't say."""
+    try:
+        running, waiting, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
+    except OSError:
+        return 0.0
+    return (int(running) + int(waiting)) / 1e9
 
 
 def _command_line(pid: int) -> bytes:
