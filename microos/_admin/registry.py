@@ -270,7 +270,7 @@ class AdminCaller:
             await access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
         identity, fault = await access.identify(self.token)
         if scope:
-            access.check_command(operation.resource, identity, scope, fault=fault)
+            access.check_command(operation.resource, identity, scope, token_error=fault)
         return identity
 
 

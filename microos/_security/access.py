@@ -10,7 +10,7 @@ Everything that a rule can allow or deny is named by a *resource*:
 |---|---|
 | `orders.create` | calls to this endpoint |
 | `microos.config.set` | an admin operation, here `microos config set` |
-| `config.read/orders`, `config.write/orders` | a document (`NAMESPACE:orders` in other namespaces) |
+| `config.read/orders`, `config.write/orders` | a document (`NAMESPACE:orders` if namespaced) |
 | `kv.read/carts`, `kv.write/carts` | a bucket in the KV store |
 | `event.read/order.placed`, `event.write/order.placed` | a topic's messages and durable events |
 | `db.read/shop.orders`, `db.write/shop.orders` | a database table |

@@ -140,7 +140,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
             return claim
 
         faulty._kernel.calls._handlers[CONFIRM] = confirm
-        faulty._kernel.members.gossip.ask(
+        faulty._kernel.members.gossip.update(
             lambda gossip, now: gossip.set_state(STATE_CLUSTER, claim, now)
         )
         await cluster.sleep(20.0)
@@ -153,7 +153,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
 def test_a_false_announcement_does_not_keep_a_node_from_joining(announced: object) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster[0]._kernel.members.gossip.ask(
+        cluster[0]._kernel.members.gossip.update(
             lambda gossip, now: gossip.set_state(STATE_CLUSTER, encode(announced), now)
         )
         await cluster.sleep(1.0)
@@ -209,7 +209,7 @@ def test_changes_of_many_invented_members_are_passed_on_together() -> None:
             alive = AliveUpdate(
                 node, BootId(n + 100), Incarnation(1), name, "10.1.1.1", n, {}, 0, 0, b""
             )
-            kernel.members.gossip.ask(lambda g, now, alive=alive: g.receive(alive, sender, now))  # type: ignore[misc]
+            kernel.members.gossip.update(lambda g, now, alive=alive: g.receive(alive, sender, now))  # type: ignore[misc]
         assert len(changes) <= MANY_MEMBERS
         await cluster.sleep(2 * CHANGE_INTERVAL)
         assert len(changes) <= MANY_MEMBERS + 3

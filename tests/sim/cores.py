@@ -303,7 +303,7 @@ class CoresSimulation(Layer):
         if self._fake_membership is not None:
             self._fake_membership.report_in_sync(host, epoch)
         elif gossip is not None:
-            gossip.ask(lambda core, now: core.set_state(STATE_RING, epoch.to_bytes(8), now))
+            gossip.update(lambda core, now: core.set_state(STATE_RING, epoch.to_bytes(8), now))
 
     # For gossip.
 

@@ -189,12 +189,12 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
 
     def _apply(self, command: RegistryCommand, now: int) -> None:
         match command:
-            case RegisterFirstMember(about, member, sealed):
+            case RegisterFirstMember(about, member, encrypted_key):
                 if self.members:
                     return
                 self._add(member, about)
                 self.key_number, self.key_time = 1, _unix_time(about)
-                self.copies[member.node_id] = sealed
+                self.copies[member.node_id] = encrypted_key
             case CreateJoinToken() if not self.members:
                 raise RejectedError("the cluster has no members yet")
             case CreateJoinToken(about, digest, services, ttl, uses):

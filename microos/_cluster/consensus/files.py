@@ -87,7 +87,7 @@ class NodeFiles:
         """Why the log was quarantined, or an empty string if it wasn't."""
 
     @classmethod
-    async def load(cls, runtime: Runtime, label: str) -> "Files":
+    async def load(cls, runtime: Runtime, label: str) -> "NodeFiles":
         """Load this node's identity, creating one if necessary.
 
         Args:

@@ -49,4 +49,4 @@ class LeaderWatch:
         if result.outcome == "refused" or has_restarted:
             others = [v for v in all_voters(self._log.configuration) if v != lost.node_id]
             if self._local.node_id in others:
-                consensus.evidence(lost.node_id, others.index(self._local.node_id))
+                consensus.process_exited(lost.node_id, others.index(self._local.node_id))

@@ -151,7 +151,7 @@ class RaftRole:
         has_room = True
 
         async def leave_if_no_room() -> None:
-            nonlocal has_place
+            nonlocal has_room
             await self._wait_no_room(group)
             has_room = False
             nursery.cancel_scope.cancel()

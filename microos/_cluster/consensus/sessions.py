@@ -207,12 +207,12 @@ class SessionManager:
             earlier = [s for s, i in known if i.node_id == self._node and i.boot != self._boot]
             ended = tuple(earlier[: limits.SESSION_WINDOW])
         body = encode(OpenSession(ttl, self._node, self._boot, ended))
-        answer = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
-        match decode_system_result(answer):
+        result = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
+        match decode_system_result(result):
             case OpenSessionResult(session):
                 return NodeSession(session, ttl, self._until(sent, ttl), self._clock.now)
-            case CommandRejected() as refusal:
-                raise refusal.to_error()
+            case CommandRejected() as rejection:
+                raise rejection.to_error()
             case other:
                 raise AssertionError(f"expected an answer to open, found {other!r}")
 
@@ -408,25 +408,25 @@ class SessionManager:
     ) -> None:
         self._send(to, Channel.SESSION, encode(msgspec.structs.replace(message, origin=origin)))
 
-    def _respond(self, answer: KeepAliveResponse, to: NodeId) -> None:
+    def _respond(self, response: KeepAliveResponse, to: NodeId) -> None:
         if to == self._node:
-            self._handle_response(answer, to)
+            self._handle_response(response, to)
         else:
-            self._send(to, Channel.SESSION, encode(answer))
+            self._send(to, Channel.SESSION, encode(response))
 
-    def _handle_response(self, answer: KeepAliveResponse, sender: NodeId) -> None:
-        sent, to = self._sent.get(answer.number, (0.0, None))
+    def _handle_response(self, response: KeepAliveResponse, sender: NodeId) -> None:
+        sent, to = self._sent.get(response.number, (0.0, None))
         if to != sender:
             return
-        del self._sent[answer.number]
+        del self._sent[response.number]
         if sender == self._consensus.leader:
             self._leader_is_silent = False
         else:
             self._forwarder = sender
         for session in self._own.values():
-            if session.id in answer.renewed:
+            if session.id in response.renewed:
                 session.renew(self._until(sent, session.ttl))
-            elif session.id in answer.gone:
+            elif session.id in response.gone:
                 session.end("expired")
 
     def on_event(self, event: object) -> None:

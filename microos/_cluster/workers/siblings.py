@@ -72,7 +72,7 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     addresses: tuple[Address, ...] = ()
     is_stopping: bool = False
 
-    def conflict(self, other: "Registration") -> str:
+    def conflict(self, other: "WorkerRegistration") -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
 
         Secrets and services only need to overlap, because old and new workers run side by side

@@ -237,4 +237,4 @@ async def test_requests_to_gossip_after_the_end_of_the_node_are_ignored() -> Non
     async with microos.open(settings=Settings.local()) as node:
         membership = node._kernel.members.gossip
 
-    membership.ask(lambda gossip, now: gossip.join((Address("127.0.0.1", 1),), now))
+    membership.update(lambda gossip, now: gossip.join((Address("127.0.0.1", 1),), now))
