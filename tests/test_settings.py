@@ -206,10 +206,10 @@ def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
 @pytest.mark.parametrize(
     ("secret", "fault"),
     [
-        ("hunter2", "expected 32 bytes as base64 or hex for key 1, found a text of 7 characters"),
-        (f"{KEY},", "expected 32 bytes as base64 or hex for key 2, found a text of 0 characters"),
-        (f"{KEY}, {KEY}", "keys 1 and 2 have the same id "),
-        (",".join([KEY] * 9), "expected at most 8 keys, found 9"),
+        ("hunter2", "expected 32 bytes as base64 or hex for key 1, got a string of 7 characters"),
+        (f"{KEY},", "expected 32 bytes as base64 or hex for key 2, got a string of 0 characters"),
+        (f"{KEY}, {KEY}", "keys 1 and 2 have the same ID "),
+        (",".join([KEY] * 9), "expected at most 8 keys, got 9"),
     ],
 )
 def test_invalid_secret_is_not_shown(secret: str, fault: str) -> None:

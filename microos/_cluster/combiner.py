@@ -267,10 +267,10 @@ def _requeue(
 def _deadline_error(update: _PendingUpdate[S], timeout: float) -> Exception:
     if update.is_applied:
         return UncertainError(
-            f"the update was sent and not acknowledged within {timeout:g} s; read the value to see "
+            f"the update was sent but not acknowledged within {timeout:g} s; read the value to see "
             "whether it was written"
         )
     return UnavailableError(
-        f"nothing was written within {timeout:g} s: earlier changes, or the nodes that keep the "
-        "data, took too long; try again later"
+        f"nothing was written within {timeout:g} s: earlier updates or the replicas took too "
+        "long; try again later"
     )

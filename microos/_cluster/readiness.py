@@ -122,7 +122,7 @@ class NodeReadiness:
             waiting = self._finder.seeds.waiting(local.address, seeds_ok=not problems)
             return f"no cluster yet: {'; '.join([*problems, waiting])}"
         if not is_ready and local.files.quarantined:
-            return f"rejoining, its log was set aside: {local.files.quarantined}"
+            return f"rejoining after its log was quarantined: {local.files.quarantined}"
         why = "; ".join([*problems, group.reason()])
         return why if is_ready else f"not in the group yet: {why}"
 

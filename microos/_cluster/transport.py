@@ -228,7 +228,7 @@ class NodeTransport:
         """Stop this process without leaving, because the node itself lives on elsewhere."""
         await self._clock.sleep_until(self._clock.now() + COPY_EXIT_DELAY)
         raise StorageError(
-            f"the process at {original} has the identity of this node, and has run for "
-            "longer, so this one ends; its data directory is probably a copy: use an empty one",
+            f"the process at {original} has the same node ID and started earlier, so this process "
+            "is exiting; its data directory is probably a copy, so use an empty one",
             reason="locked",
         )

@@ -81,7 +81,7 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
 class Identity(msgspec.Struct, frozen=True):
     """An authenticated account, as established by a valid token.
 
-    `node.auth.verify` returns one, and a handler gets its caller's from `microos.auth.identity()`.
+    `node.auth.verify` returns one, and a handler gets its caller's from `microos.auth.current_identity()`.
     The `repr` leaves out the token, so identities are safe to log.
 
     Example:
@@ -261,9 +261,9 @@ class AccessPolicy:
             ):
                 return Decision(rule.allow, str(rule), rule)
         if public or scope is not None:
-            return Decision(True, "the declaration of the endpoint allows it, and no rule fits")
+            return Decision(True, "no rule matches, and the endpoint's declaration allows it")
         if not has_rules:
-            return Decision(True, "no rule is about this operation")
+            return Decision(True, "no rule covers this operation")
         if scopes is None and any(rule.allow for rule in matching):
             return Decision(False, "no rule allows it without a token")
         return Decision(False, "no rule allows it")
@@ -312,12 +312,12 @@ def check_resource(pattern: str) -> None:
     is_named = slash or "." in operation or "*" in operation
     if not is_named or (slash and not (name and known)):
         raise ValueError(
-            f"a resource is SERVICE.ENDPOINT, or one of {', '.join(OPERATIONS)} with /NAME; found "
-            f"{pattern!r}"
+            f"a resource is SERVICE.ENDPOINT, or one of {', '.join(OPERATIONS)} followed by "
+            f"/NAME; got {pattern!r}"
         )
     if operation.startswith("config.") and "." in name:
         raise ValueError(
-            f"a rule is about a whole document, and {name!r} is a field; write "
+            f"rules apply to a whole document, but {name!r} is a field; write "
             f"{operation}/{name.partition('.')[0]}"
         )
 
@@ -361,9 +361,9 @@ class acting_as:
     Example:
         >>> ann = microos.auth.Identity("ann", frozenset({"orders:read"}))
         >>> with microos.auth.acting_as(ann):
-        ...     print(microos.auth.identity())
+        ...     print(microos.auth.current_identity())
         <Identity ann: orders:read>
-        >>> print(microos.auth.identity())
+        >>> print(microos.auth.current_identity())
         None
     """
 
@@ -410,7 +410,7 @@ actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 
 
 async def _unverified(token: str) -> Identity:
-    raise UnauthorizedError("this program cannot check tokens", reason="unauthenticated")
+    raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
 
 
 async def _already_loaded(timeout: float) -> None:
@@ -513,7 +513,7 @@ class Authorizer:
         ):
             return True
         is_enforced = self.mode == "enforce"
-        why = "no rule allows it to this service"
+        why = "no rule allows it for this service"
         self._observe(AccessDenied(resource, "", source, why, is_enforced))
         return not is_enforced
 
@@ -633,12 +633,12 @@ class Authorizer:
         if identity is None and not is_application:
             setting = f"set auth.client_id and auth.client_secret of the service {source!r}, or "
             raise UnauthorizedError(
-                f"{resource}: {token_error or 'a token is needed, and none was sent'}; "
+                f"{resource}: {token_error or 'a token is required, but none was sent'}; "
                 f"{setting * bool(source)}get one with `microos token issue ACCOUNT`",
                 reason="unauthenticated",
                 refused=resource,
             )
-        service = f"the service {source!r}" if source else "a program without a service"
+        service = f"the service {source!r}" if source else "an application without a service"
         who = f"the account {name!r}" if name else service
         if scope is not None:
             raise UnauthorizedError(

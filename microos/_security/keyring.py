@@ -67,14 +67,14 @@ def parse_keys(secret: str) -> tuple[bytes, ...]:
     """
     parts = [part.strip() for part in secret.split(",")]
     if len(parts) > limits.KEYS_MAX:
-        raise ValueError(f"expected at most {limits.KEYS_MAX} keys, found {len(parts)}")
+        raise ValueError(f"expected at most {limits.KEYS_MAX} keys, got {len(parts)}")
     position_of: dict[int, int] = {}
     keys = tuple(_parse_key(part, position) for position, part in enumerate(parts, 1))
     for position, key in enumerate(keys, 1):
         first = position_of.setdefault(key_id(key), position)
         if first != position:
             raise ValueError(
-                f"keys {first} and {position} have the same id {key_id(key)}; "
+                f"keys {first} and {position} have the same ID {key_id(key)}; "
                 "remove one of them, or create another with `microos keygen`"
             )
     return keys
@@ -90,7 +90,7 @@ def _parse_key(text: str, position: int) -> bytes:
     if len(key) != limits.KEY_SIZE:
         raise ValueError(
             f"expected {limits.KEY_SIZE} bytes as base64 or hex for key {position}, "
-            f"found a text of {len(text)} characters; create a key with `microos keygen`"
+            f"got a string of {len(text)} characters; create a key with `microos keygen`"
         )
     return key
 
@@ -133,7 +133,9 @@ class Keyring:
         self.replace(keys)
 
     def __repr__(self) -> str:
-        return f"<Keyring seals with {self.primary_id}, opens {', '.join(map(str, self._keys))}>"
+        return (
+            f"<Keyring encrypts with {self.primary_id}, accepts {', '.join(map(str, self._keys))}>"
+        )
 
     @property
     def primary_id(self) -> int:
@@ -176,14 +178,12 @@ class Keyring:
                 (`forged`).
         """
         if key not in self._keys:
-            raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
+            raise DecryptionError(f"key {key} is not in {self!r}", reason="unknown_key")
         cipher = self._cipher_of(key, sender)
         try:
             payload: bytes = cipher.decrypt(_nonce(counter), ciphertext, head)
         except self._invalid:
-            raise DecryptionError(
-                f"expected a datagram sealed with key {key}, found another"
-            ) from None
+            raise DecryptionError(f"the datagram failed authentication with key {key}") from None
         self._remember((key, sender), cipher)
         return payload
 
@@ -207,14 +207,12 @@ class Keyring:
         """
         key, nonce = ciphertext[0] if ciphertext else 0, ciphertext[1:13]
         if key not in self._keys:
-            raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
+            raise DecryptionError(f"key {key} is not in {self!r}", reason="unknown_key")
         try:
             cipher = self._cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
             data: bytes = cipher.decrypt(nonce, ciphertext[13:], None)
         except (self._invalid, ValueError):
-            raise DecryptionError(
-                f"expected a value sealed with key {key}, found another"
-            ) from None
+            raise DecryptionError(f"the value failed authentication with key {key}") from None
         return data
 
     def is_current(self, ciphertext: bytes) -> bool:

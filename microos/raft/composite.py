@@ -223,7 +223,7 @@ class CompositeMachine:
                 result, system_events = self._sessions.end(sessions)
             case CheckpointSession():
                 result, system_events = self._sessions.checkpoint(body)
-            case RaiseClusterVersion(level):
+            case RaiseClusterVersion(cluster_version):
                 self.cluster_version = max(self.cluster_version, cluster_version)
                 result, system_events = EndSessionsResult(()), ()
         events.extend((SYSTEM, event) for event in system_events)

@@ -779,7 +779,7 @@ def test_no_member_can_pose_as_another() -> None:
             counted = leader.statistics().counters["raft.foreign_sessions"]
             assert counted == len(commands) > 0
             deadline = thief.runtime.clock.now() + 1.0
-            with pytest.raises(RejectedError, match="command of the sender's session"):
+            with pytest.raises(RejectedError, match="belongs to another node's session"):
                 await thief.calls.attempt(NodeId(leader.id), SUBMIT, commands[0], deadline)
             lease.check()
 

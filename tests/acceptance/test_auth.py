@@ -325,7 +325,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
             lambda: "worker" in [account.name for account in b.auth.accounts.list()], soon
         )
         change = b.auth.accounts.update
-        for end in (partial(change, scopes=["read"]), partial(change, secret="another secret")):
+        for end in (partial(change, scopes=["read"]), partial(change, secret="a different secret")):
             issued = await a.auth.issue("worker", first_secret)
             await end("worker")
             await becomes_invalid(cluster, cluster.nodes, issued.access_token, soon)
@@ -391,7 +391,7 @@ def test_a_secret_that_is_replaced_meanwhile_gets_no_token(monkeypatch: pytest.M
         secret = await node.auth.accounts.create("billing")
 
         async def find_key(self: TokenIssuer) -> SigningKey:
-            await node.auth.accounts.update("billing", secret="another secret")
+            await node.auth.accounts.update("billing", secret="a different secret")
             return await original(self)
 
         monkeypatch.setattr(TokenIssuer, "_signing_key", find_key)

@@ -364,7 +364,7 @@ def test_a_client_never_founds_a_cluster_and_says_what_it_waits_for() -> None:
         cluster.start(0, client=True, bootstrap="join", data_dir=None)
         await cluster.machines[0].opened.wait()
 
-        with pytest.raises(microos.NoQuorumError, match="no answer; waiting for a cluster"):
+        with pytest.raises(microos.NoQuorumError, match="no response; waiting for a cluster"):
             await cluster[0].wait_ready(30.0)
 
     run_cluster(scenario, 3, seed=33, first=0)

@@ -254,7 +254,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
         sizes = []
-        with pytest.raises(RemoteError, match=r"feed\.grow: an item of the stream has 168"):
+        with pytest.raises(RemoteError, match=r"feed\.grow: a stream item is 168"):
             async for body in node.call(feed.grow, [5, limits.STREAM_ITEM_MAX]):
                 sizes.append(len(body))
         assert sizes == [5]
@@ -262,7 +262,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
         async def bodies() -> AsyncIterator[bytes]:
             yield bytes(limits.STREAM_ITEM_MAX)
 
-        with pytest.raises(LimitError, match=r"feed\.echo: an item of the stream has"):
+        with pytest.raises(LimitError, match=r"feed\.echo: a stream item is"):
             async for _ in node.call(feed.echo, bodies()):
                 pass
         assert await node.call(feed.total, 1, numbers(3)) == 4
@@ -279,7 +279,9 @@ def test_items_of_a_wrong_type_are_refused_after_the_items_before() -> None:
             yield "two"
 
         total = microos.remote("feed.total", returns=int)
-        with pytest.raises(RejectedError, match=r"feed\.total: .* declares .* int, but item 2"):
+        with pytest.raises(
+            RejectedError, match=r"feed\.total: .* declares .* int, but the caller.s item 2"
+        ):
             await node.call(total, 0, mixed())
         assert feed.received[0] == 1
 

@@ -109,7 +109,7 @@ def test_nodes_that_all_have_new_addresses_name_the_old_seeds() -> None:
         await cluster.sleep(30.0)
         for number in range(3):
             reason = cluster[number].statistics().reason
-            assert f"{', '.join(cluster.seeds)}: nothing listens there" in reason
+            assert f"{', '.join(cluster.seeds)}: nothing is listening there" in reason
             assert "2 of 3 voters are missing" in reason
             assert logged(cluster, number, begun)[-1] == reason
 
@@ -267,7 +267,7 @@ def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
         cluster.start_soon(partial(copied.begin(cluster.hub).run, live))
         await cluster.wait_until(lambda: bool(said), 10.0, "the copy has ended")
 
-        assert f"the process at {original.ip}:{PORT} has the identity of this node" in said[0]
+        assert f"the process at {original.ip}:{PORT} has the same node ID" in said[0]
         await cluster.ready()
         await cluster[number].config.set("orders", 1)
         conflicts = {n.node: n.what for n in cluster.notes if isinstance(n.what, DuplicateNodeId)}

@@ -128,7 +128,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
         assert isinstance(group, MemberGroup)
         voters = group.machines.configuration.voters
         faulty = next(node for node in cluster.nodes if node.id not in voters)
-        with pytest.raises(RejectedError, match="does not vote"):
+        with pytest.raises(RejectedError, match="is not a voter"):
             await faulty.restore(await faulty.backup())
 
         # It claims to have begun the next epoch, with the others as voters.

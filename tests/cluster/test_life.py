@@ -214,7 +214,7 @@ def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         back = cluster.machines[victim]
         await cluster.wait_until(lambda: back.node is not None, 5.0, "it opened")
         assert cluster[victim].id != before
-        assert "set aside" in cluster[victim].statistics().reason
+        assert "quarantined" in cluster[victim].statistics().reason
         quarantined = [n.what for n in cluster.notes if isinstance(n.what, LogQuarantined)]
         assert len(quarantined) == 1
         assert any(name.startswith("quarantine-1-wal-") for name in platter.seen())
@@ -673,7 +673,10 @@ def test_a_single_name_as_seed_founds_no_cluster() -> None:
         cluster.start(1, seeds=(f"nodes:{PORT}",))
         await cluster.sleep(30.0)
         assert not any(node.statistics().ready for node in cluster.nodes)
-        assert all("with one name as its only seed" in n.statistics().reason for n in cluster.nodes)
+        assert all(
+            "with a single DNS name as its only seed" in n.statistics().reason
+            for n in cluster.nodes
+        )
 
         cluster.start(2, seeds=(f"nodes:{PORT}",), bootstrap="solo")
 

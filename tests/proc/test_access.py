@@ -133,7 +133,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     microos("policy mode enforce --yes", token=ann)
 
     # From now on, commands need a token with their scope.
-    assert microos("kv get carts ann").startswith("5 microos: microos.kv.get: a token is needed")
+    assert microos("kv get carts ann").startswith("5 microos: microos.kv.get: a token is required")
     assert microos("kv get carts ann", token=billing) == ""
     assert microos("kv get stock book", token=billing).startswith("5 ")
     assert microos("kv put carts ann 1", token=billing).startswith("5 ")

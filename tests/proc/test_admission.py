@@ -54,7 +54,7 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_revoked(tmp_pa
         c = nodes.add("c", free_port(), "", *b._arguments[-2:])
         c.start()
         assert c.wait() == 5
-        assert "the join token was used before" in c.log_text()
+        assert "the join token has already been used" in c.log_text()
         b.kill()
         b.start()
         nodes.wait_until_formed()

@@ -337,7 +337,7 @@ def test_only_the_same_application_can_share_a_directory(machine: Machine) -> No
         node.config.set("prices", {"book": 995})
 
         fails("belongs to cluster 'local', not 'other'", stock, cluster="other")
-        fails("another cluster secret", stock, secret=SECRET)
+        fails("a different cluster secret", stock, secret=SECRET)
         fails(r"another application, with the services \['stock'\]", microos.Service("blog"))
         fails("already opened a node there", stock)
         daemon = run_node("--data-dir", str(data), "--bind", "127.0.0.1:0")

@@ -68,7 +68,7 @@ def test_keys_with_equal_ids_are_rejected() -> None:
         if (other := first.setdefault(key_id(key), key)) != key:
             break
 
-    with pytest.raises(ValueError, match="keys 1 and 3 have the same id"):
+    with pytest.raises(ValueError, match="keys 1 and 3 have the same ID"):
         parse_keys(",".join(map(format_key, (other, A, key))))
 
 
@@ -155,7 +155,7 @@ def test_replaced_keys_apply_to_the_next_packet() -> None:
     assert ring.decrypt(key_id(A), BootId(7), 1, HEAD, before) == b"before"
     assert keyring(B).decrypt(key_id(B), BootId(7), 2, HEAD, after) == b"after"
     ring.replace((B,))
-    with pytest.raises(DecryptionError, match="expected a key of"):
+    with pytest.raises(DecryptionError, match="is not in <Keyring"):
         ring.decrypt(key_id(A), BootId(7), 1, HEAD, before)
 
 
@@ -178,7 +178,7 @@ def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
 def test_repr_does_not_show_keys() -> None:
     shown = repr(keyring(A, B))
 
-    assert shown == f"<Keyring seals with {key_id(A)}, opens {key_id(A)}, {key_id(B)}>"
+    assert shown == f"<Keyring encrypts with {key_id(A)}, accepts {key_id(A)}, {key_id(B)}>"
 
 
 def test_authorities_depend_on_keys_and_label() -> None:

@@ -278,7 +278,7 @@ class Admission:
             not isinstance(request, AdmissionRequest)
             or request.member.key[:32] != connection.certified_key
         ):
-            raise RemoteProtocolError("expected Admit with the key of its sender, found another")
+            raise RemoteProtocolError("expected an admission request that carries its sender's key")
         member = request.member
         known = self.keys.members.get(member.node_id)
         if known is None or (request.token and known.key != member.key):

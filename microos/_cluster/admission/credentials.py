@@ -41,12 +41,12 @@ JOIN_TIMEOUT = 5.0
 """Seconds that a new machine waits to be admitted."""
 
 REJECTIONS = {
-    "token_unknown": "this cluster does not know the join token, or has forgotten it",
+    "token_unknown": "the join token is unknown to this cluster, or has been discarded",
     "token_expired": "the join token has expired",
-    "token_used": "the join token was used before",
+    "token_used": "the join token has already been used",
     "revoked": "this node was revoked from the cluster; to admit the machine again, use an empty "
     "data directory",
-    "identity": "another machine has the id of this node; use an empty data directory",
+    "identity": "another machine has this node's ID; use an empty data directory",
     "full": "the cluster has too many members",
     "unregistered": "this node is not a member of the cluster; use an empty data directory",
 }
@@ -167,7 +167,7 @@ async def request_admission(
             await connection.seal(sealer.dial(), runtime.clock)
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
-                    f"the node at {address} is not the one that has created the join token; "
+                    f"the node at {address} is not the one that issued the join token; "
                     "create a new token with `microos cluster token`",
                     reason="unauthenticated",
                 )
@@ -175,8 +175,8 @@ async def request_admission(
             response = await connection.message()
     except (OSError, trio.BrokenResourceError, RemoteProtocolError) as error:
         raise UnavailableError(
-            f"the node at {address} does not admit this machine ({error}); check that it runs, and "
-            "that its cluster has join tokens"
+            f"the node at {address} did not admit this machine ({error}); check that it is "
+            "running and that its cluster uses join tokens"
         ) from error
     finally:
         if connection is not None:

@@ -42,7 +42,7 @@ def _decrypt_secrets(ciphertext: bytes, traffic: bytes, label: str) -> tuple[byt
     secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
     is_whole = 0 < len(data) == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
     if not is_whole or len(set(map(key_id, secrets))) != len(secrets):
-        raise DecryptionError("expected some secrets of stored values, found other data")
+        raise DecryptionError("the decrypted stored-value secrets are malformed")
     return secrets
 
 
@@ -110,7 +110,7 @@ class ClusterKeys:
             return False
         if not is_signed(member.key, announcement, proof):
             self._runtime.counters["admission.forged"] += 1
-            why = "another node has announced something in the name of this one"
+            why = "another node forged an announcement in this node's name"
             denial = Denial("cluster.announce", "", member.name, why, True)
             self._access_control.report_denial(denial)
             return False
@@ -123,7 +123,7 @@ class ClusterKeys:
             try:
                 key = self.own_key.open(registry.copies[self._node])
                 if len(key) != KEY_SIZE:
-                    raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, found {len(key)}")
+                    raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, got {len(key)}")
                 secrets = _decrypt_secrets(registry.secrets, key, self._label)
                 self._replace_key(
                     msgspec.structs.replace(

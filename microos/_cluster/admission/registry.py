@@ -227,11 +227,11 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if known is not None and (known.key, known.token) == (member.key, digest):
             return  # This is a retry of a request that already succeeded.
         if token is None:
-            raise _denial("token_unknown", "this cluster does not know the join token")
+            raise _denial("token_unknown", "the join token is unknown to this cluster")
         if token.expires_at <= now:
             raise _denial("token_expired", "the join token has expired")
         if not token.uses:
-            raise _denial("token_used", "the join token was used before")
+            raise _denial("token_used", "the join token has already been used")
         member = msgspec.structs.replace(member, services=token.services, token=digest)
         self._add(member, command.about)
         self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
@@ -239,7 +239,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
 
     def _add(self, member: RegisteredMember, about: AuditContext) -> None:
         if member.node_id in self.members:
-            raise _denial("identity", f"node {member.node_id} is registered with another key")
+            raise _denial("identity", f"node {member.node_id} is registered with a different key")
         if not is_valid_hello(member.address):
             raise RejectedError("expected a valid address")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)

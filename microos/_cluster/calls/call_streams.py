@@ -114,7 +114,9 @@ class CallStreams:
         request = items.decode_pull_request(body)
         sender = responder.peer.streams.get((request.from_caller, request.call))
         if sender is None:
-            raise RejectedError(f"call {request.call} has ended, or is no stream", reason="ended")
+            raise RejectedError(
+                f"call {request.call} has ended or is not a streaming call", reason="ended"
+            )
         return sender.pull(request.position, responder)
 
     def _pull_items(

@@ -322,8 +322,8 @@ class CallDriver:
                 peer.connection.cancel(id)
                 pending.done(
                     UncertainError(
-                        f"{self._name_of(node_id)} died before it answered; the call may have been "
-                        "executed, so repeat it only if it is idempotent",
+                        f"{self._name_of(node_id)} died before it responded; the call may have "
+                        "run, so retry only if it is idempotent",
                         reason="connection_lost",
                     )
                 )
@@ -343,8 +343,8 @@ class CallDriver:
 
     def _unreachable(self, node_id: NodeId, why: str) -> UnavailableError:
         return UnavailableError(
-            f"no link to {self._name_of(node_id)} ({why}); nothing was sent, so call again or another "
-            "node",
+            f"no link to {self._name_of(node_id)} ({why}); nothing was sent, so it is safe to "
+            "retry on this or another node",
             reason="connection_lost",
         )
 

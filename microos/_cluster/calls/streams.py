@@ -122,8 +122,8 @@ class ItemSender:
         """Raise `LimitError` if an item is too large. This method is thread-safe."""
         if len(item) > limits.STREAM_ITEM_MAX:
             raise LimitError(
-                f"{self._endpoint}: an item of the stream has {len(item)} bytes, and the limit is "
-                f"{limits.STREAM_ITEM_MAX}; split it into several"
+                f"{self._endpoint}: a stream item is {len(item)} bytes, but the limit is "
+                f"{limits.STREAM_ITEM_MAX}; split it into smaller items"
             )
 
     async def send(self, item: bytes) -> None:
@@ -171,8 +171,8 @@ class ItemSender:
             return self._encode_batch()  # The previous response was lost.
         if position != self._position + pending:
             raise RemoteProtocolError(
-                f"expected position {self._position} or {self._position + pending} of a stream, "
-                f"found {position}"
+                f"expected position {self._position} or {self._position + pending} in the stream, "
+                f"got {position}"
             )
         self._position = position
         self._sent = []
@@ -367,11 +367,11 @@ class ItemReceiver(Handle, Generic[T]):
         if self._at_caller:
             return RemoteProtocolError(
                 f"{self._endpoint}: this caller declares the items as {declared}, but item "
-                f"{number} is something else: {error}; declare the type that the handler yields"
+                f"{number} doesn't match: {error}; declare the type that the handler yields"
             )
         rejection = RejectedError(
-            f"{self._endpoint}: the handler declares the items of its stream as {declared}, but "
-            f"item {number} of the caller is something else: {error}; send what the handler "
+            f"{self._endpoint}: the handler declares its stream's items as {declared}, but the "
+            f"caller's item {number} doesn't match: {error}; send what the handler "
             "declares",
             reason="bad_request",
         )
@@ -404,8 +404,8 @@ class ItemReceiver(Handle, Generic[T]):
             self._changed.unpark_all()
         elif isinstance(outcome, RejectedError):
             error = UncertainError(
-                f"{self._endpoint}: the stream was interrupted, because its connection was lost; "
-                "the handler may have run, so repeat the call only if it is idempotent",
+                f"{self._endpoint}: the stream was interrupted because its connection was lost; "
+                "the handler may have run, so retry the call only if it is idempotent",
                 reason="connection_lost",
             )
             self._fail(error)
@@ -424,8 +424,8 @@ class ItemReceiver(Handle, Generic[T]):
         elif now - self._seen_at >= self._idle:
             reader = "caller" if self._at_caller else "handler"
             error = UncertainError(
-                f"{self._endpoint}: the call was ended, because the {reader} has read no item for "
-                f"{self._idle:g} s; read it faster, or set rpc.idle to a longer time",
+                f"{self._endpoint}: the call was aborted because the {reader} has read no item "
+                f"for {self._idle:g} s; read the stream faster, or increase rpc.idle",
                 reason="idle",
             )
             self._end_call(error)

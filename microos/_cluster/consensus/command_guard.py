@@ -42,7 +42,9 @@ class CommandGuard:
             RemoteProtocolError: If it contains a command that only the leader may append.
         """
         if any(map(is_reserved, message.data)):
-            raise RemoteProtocolError("expected commands of clients, found one of the leader")
+            raise RemoteProtocolError(
+                "the proposal contains a command that is reserved for the leader"
+            )
         if self._on_foreign is None:
             return message
         own = tuple(data for data in message.data if self._may_propose(data, sender))
@@ -60,12 +62,12 @@ class CommandGuard:
                 session, which it would render unusable.
         """
         if is_reserved(data):
-            raise RejectedError("expected a command of a client, found one of the leader")
+            raise RejectedError("this command is reserved for the leader")
         command = decode_command(data)
         session = self._machines.sessions().get(SessionId(command.session))
         is_foreign = session is not None and session.node_id != sender
         if is_foreign or (self._on_foreign is not None and not self._may_propose(data, sender)):
-            raise RejectedError("expected a command of the sender's session, found another")
+            raise RejectedError("the command belongs to another node's session")
         return command
 
     def _may_propose(self, data: bytes, sender: NodeId) -> bool:

@@ -367,7 +367,8 @@ class RaftDriver:
         if cluster_version > CLUSTER_VERSION:
             self._end(
                 UnavailableError(
-                    f"the cluster uses feature level {cluster_version}, and this version of microos supports "
+                    f"the cluster uses cluster version {cluster_version}, but this release of "
+                    "microos only supports "
                     f"{CLUSTER_VERSION}; upgrade this node"
                 )
             )

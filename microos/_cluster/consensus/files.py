@@ -102,8 +102,8 @@ class NodeFiles:
             await save_identity(runtime.disk, found)
         if found.label != label:
             raise StorageError(
-                f"expected a data directory of cluster {label!r}, "
-                f"found one of {found.label!r}; name that cluster or another directory",
+                f"the data directory belongs to cluster {found.label!r}, not {label!r}; change "
+                "the cluster setting or use another directory",
                 reason="foreign",
             )
         return cls(runtime, found)

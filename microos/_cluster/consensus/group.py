@@ -221,7 +221,7 @@ class MemberGroup:
 
     def _foreign_command(self, sender: NodeId) -> None:
         name = self._parts.members.gossip.name_of(sender)
-        why = "the node has sent a command in the session of another one"
+        why = "the node sent a command in another node's session"
         self._parts.access_control.report_denial(
             AccessDenied("cluster.session", "", name, why, True)
         )

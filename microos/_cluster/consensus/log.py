@@ -186,7 +186,7 @@ class ReplicatedLog:
         if not isinstance(group, MemberGroup):
             others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
             advice = f"use one of these nodes: {others}" if others else "start a node that has one"
-            raise UnavailableError(f"node {self._local.name!r} has no copy of the log; {advice}")
+            raise UnavailableError(f"node {self._local.name!r} has no replica of the log; {advice}")
         return group
 
     # This node's role in the group.
@@ -305,7 +305,8 @@ class ReplicatedLog:
         if self.cluster_version < cluster_version:
             older = ", ".join(self.members_below_version(cluster_version))
             raise UnavailableError(
-                f"{what} needs feature level {cluster_version}, and the cluster has {self.cluster_version}; "
+                f"{what} requires cluster version {cluster_version}, but the cluster is at "
+                f"{self.cluster_version}; "
                 + (f"upgrade these nodes first: {older}" if older else "try again in a moment")
             )
 

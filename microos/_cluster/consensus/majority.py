@@ -32,17 +32,17 @@ def explain_unavailability(
     known: dict[NodeId, GossipMember | SavedMember] = {member.node_id: member for member in former}
     known |= {member.node_id: member for member in members}
     if leader:
-        return f"leader {known[leader].name if leader in known else leader} has not answered"
+        return f"leader {known[leader].name if leader in known else leader} has not responded"
     if not configuration.voters:
         return (
-            "no leader has added this node yet; if that lasts, `microos status` on the other nodes "
-            "gives the reason"
+            "no leader has added this node yet; if this persists, run `microos status` on the "
+            "other nodes to see why"
         )
     voters = all_voters(configuration)
     alive = [node_id for node_id, view in group.items() if view.state in ("alive", "suspect")]
     able = [node_id for node_id in alive if group[node_id].writable]
     if failure_tolerance(configuration, able) >= 0:
-        return f"no majority of the {len(voters)} voters has answered yet"
+        return f"no majority of the {len(voters)} voters has responded yet"
 
     def describe(nodes: Sequence[NodeId]) -> str:
         descriptions = []

@@ -270,10 +270,10 @@ class ClientGroup:
                     chunks.append(message.data)
                     size += len(message.data)
                     if size > limits.SNAPSHOT_MAX:
-                        raise RemoteProtocolError("expected a shorter snapshot")
+                        raise RemoteProtocolError("the snapshot exceeds the size limit")
                     if message.is_last and message.mark is not None:
                         if not self._is_added or message.mark.index < self.machines.applied:
-                            raise RemoteProtocolError("expected no state that begins a log")
+                            raise RemoteProtocolError("received an unexpected full snapshot")
                         CompositeMachine(1, self._registry.all).check_snapshot(message.mark, chunks)
                         self._full_snapshot = message, chunks
                         return
@@ -295,7 +295,7 @@ class ClientGroup:
                             self._registry.dispatch(machine, event)
                 case FeedEntries():
                     if self._needs_snapshot:
-                        raise RemoteProtocolError("expected a snapshot, found entries")
+                        raise RemoteProtocolError("expected a snapshot, got entries")
                     if self.source is None:
                         self.source = member
                         self.requests.cancel(keep=member)
@@ -316,8 +316,8 @@ class ClientGroup:
     def _check_cluster_version(self) -> None:
         if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
-                f"the cluster uses feature level {self.machines.cluster_version}, and this version of "
-                f"microos supports {CLUSTER_VERSION}; upgrade this node"
+                f"the cluster uses cluster version {self.machines.cluster_version}, but this "
+                f"release of microos only supports {CLUSTER_VERSION}; upgrade this node"
             )
 
     def _pin_cluster(self) -> None:
@@ -378,11 +378,13 @@ class ClientGroup:
                     raise
             if self._clock.now() + RETRY >= deadline or self._has_ended:
                 if is_sent:
-                    raise UncertainError(f"sent and not answered in time: {self.reason()}")
+                    raise UncertainError(f"sent, but no response arrived in time: {self.reason()}")
                 raise NoQuorumError(f"not sent: {self.reason()}")
             await self._clock.sleep_until(self._clock.now() + RETRY)
         if not await self._wait_applied(committed.index, deadline):
-            raise UncertainError("done, but this node has not received the new state in time")
+            raise UncertainError(
+                "the command was committed, but this node has not received the new state in time"
+            )
         return committed.result
 
     async def barrier(self, deadline: float) -> Index:
@@ -400,7 +402,7 @@ class ClientGroup:
                     raise NoQuorumError(f"not confirmed by a majority in time: {error}") from error
             await self._clock.sleep_until(self._clock.now() + RETRY)
         if not await self._wait_applied(index, deadline):
-            raise NoQuorumError("this node has not received the newest state in time")
+            raise NoQuorumError("this node has not received the latest state in time")
         return index
 
     async def _call_member(self, endpoint: str, body: bytes, deadline: float) -> bytes:
@@ -440,8 +442,10 @@ class ClientGroup:
     def reason(self) -> str:
         """Return a one-sentence explanation of why a command might not commit."""
         if self.source is not None:
-            return f"member {self.source[:8]} did not answer"
-        return f"no member sends the state to this node{self.problem and f' ({self.problem})'}"
+            return f"member {self.source[:8]} did not respond"
+        return (
+            f"no member is streaming its state to this node{self.problem and f' ({self.problem})'}"
+        )
 
     def status(self) -> RaftStatus:
         applied = self.machines.applied

@@ -97,14 +97,14 @@ class RaftRequests:
         data = encode(command)
         if len(data) > limits.COMMAND_MAX:
             raise LimitError(
-                f"expected a command of at most {limits.COMMAND_MAX} bytes, found {len(data)}; "
+                f"expected a command of at most {limits.COMMAND_MAX} bytes, got {len(data)}; "
                 "split it"
             )
         key = (command.session, command.sequence)
         await self.capacity.acquire(deadline)
         if key in self.commands:  # Commands forwarded by other nodes arrive here too.
             self.capacity.release()
-            raise RejectedError(f"command {key} is waiting already; use a new sequence")
+            raise RejectedError(f"command {key} is already pending; use a new sequence number")
         done = trio.Event()
         pending = self.commands[key] = PendingCommand(data, done.set)
         self._schedule_turn()
@@ -123,7 +123,9 @@ class RaftRequests:
                 "timeout"
             )
         if pending.sent:
-            raise UncertainError(f"sent to the group and not answered in time: {self.reason()}")
+            raise UncertainError(
+                f"sent to the group, but no response arrived in time: {self.reason()}"
+            )
         raise NoQuorumError(f"not sent: {self.reason()}")
 
     async def barrier(self, deadline: float) -> Index:
@@ -177,7 +179,7 @@ class RaftRequests:
     def reason(self) -> str:
         """Return a one-sentence explanation of why a command might not commit."""
         if self._storage.status == "full":
-            return f"writes are refused, and reads may be outdated: {self._storage.failure}"
+            return f"writes are rejected and reads may be stale: {self._storage.failure}"
         if self._storage.status == "failed":
             return self._storage.failure
         return self._explain_unavailability(self._raft.leader, self._machines.configuration)

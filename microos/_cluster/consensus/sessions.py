@@ -196,8 +196,8 @@ class SessionManager:
     async def _open(self, ttl: float, deadline: float) -> NodeSession:
         if len(self._own) >= limits.SESSION_WINDOW:
             raise OverloadedError(
-                f"locks with {len(self._own)} different ttls are held or waited for; "
-                "use the same ttl for more of them"
+                f"locks with {len(self._own)} different TTLs are held or awaited; use fewer "
+                "distinct TTLs"
             )
         sent = self._clock.now()
         nonce = self._runtime.random("sessions").randrange(1 << 62)
@@ -214,7 +214,7 @@ class SessionManager:
             case CommandRejected() as rejection:
                 raise rejection.to_error()
             case other:
-                raise AssertionError(f"expected an answer to open, found {other!r}")
+                raise AssertionError(f"expected an OpenSessionResult, got {other!r}")
 
     def _until(self, sent: float, ttl: float) -> float:
         return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN

@@ -197,7 +197,7 @@ class SnapshotTransfers:
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
             self._incoming = None
             raise RemoteProtocolError(
-                f"expected a snapshot of {incoming.offer.size} bytes, found more"
+                f"expected a snapshot of {incoming.offer.size} bytes, got more"
             )
         incoming.data += piece.data
         size = len(incoming.data)

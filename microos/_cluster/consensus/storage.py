@@ -122,7 +122,7 @@ class RaftStorage:
         """Raise the error for a new command if the disk is full or has failed."""
         if self.status == "full":
             raise LimitError(
-                f"this node refuses writes, and its reads may be outdated: {self.failure}",
+                f"this node is rejecting writes, and its reads may be stale: {self.failure}",
                 reason="quota",
             )
         if self.status == "failed":

@@ -119,7 +119,8 @@ class StateStreamer:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         if len(self._streams) >= limits.STATE_STREAMS_MAX:
             raise OverloadedError(
-                f"this member already sends its state to {limits.STATE_STREAMS_MAX} clients, which is the "
+                f"this member is already streaming its state to {limits.STATE_STREAMS_MAX} "
+                "clients, which is the "
                 "limit; ask another member"
             )
         follow = decode_feed_request(call.body)

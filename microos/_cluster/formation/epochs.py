@@ -174,7 +174,7 @@ class EpochMonitor:
         if node_id not in voters:
             names = names_of(self._parts.members.all())
             raise RejectedError(
-                f"node {names[node_id]!r} does not vote, and the others follow only a "
+                f"node {names[node_id]!r} is not a voter, and the other nodes only follow a "
                 "voter; use one of these nodes: "
                 + ", ".join(names.get(node, node) for node in voters)
             )

@@ -89,7 +89,7 @@ class ClusterFinder:
     def problems(self) -> list[str]:
         """Return one sentence for each known reason why the seeds can't agree."""
         return [
-            f"{sender} has other seeds ({', '.join(map(str, acceptors))}); "
+            f"{sender} has different seeds ({', '.join(map(str, acceptors))}); "
             "configure the same seeds on all nodes"
             for sender, acceptors in self._differing.items()
         ]

@@ -72,12 +72,12 @@ async def recover(
     """
     if files.quarantined:
         raise StorageError(
-            f"the log of this node is damaged and was set aside: {files.quarantined}; recover "
+            f"this node's log is corrupt and was quarantined: {files.quarantined}; recover "
             "the cluster from another node, or restore a backup"
         )
     if log is None or not log.snapshot:
         raise StorageError(
-            "the data directory contains no state of a cluster; recover the cluster from another "
+            "the data directory contains no cluster state; recover the cluster from another "
             "node, or restore a backup"
         )
     state, skipped = replay_all(log, machines)

@@ -103,7 +103,7 @@ class MemberDirectory:
         """
         if len(record) > limits.RECORD_MAX:
             raise LimitError(
-                f"expected a record of at most {limits.RECORD_MAX} bytes, found {len(record)}"
+                f"expected a record of at most {limits.RECORD_MAX} bytes, got {len(record)}"
             )
         self.gossip.update(lambda gossip, now: gossip.announce(record, now))
 

@@ -97,10 +97,11 @@ class SeedResolver:
     def bootstrap_problems(self, me: Address) -> list[str]:
         """Return the reasons why these seeds can't bootstrap a cluster."""
         if self._settings.bootstrap == "join" and self._addresses() == {me}:
-            return [f"the only seed {me} is this node itself; name another node"]
+            return [f"the only seed {me} is this node itself; add another node as a seed"]
         if self._settings.bootstrap == "seeds" and self._is_only_a_name():
             return [
-                "a cluster cannot be created with one name as its only seed; start one node with "
+                "a cluster cannot be created with a single DNS name as its only seed; start one "
+                "node with "
                 "bootstrap=solo once"
             ]
         return []
@@ -112,13 +113,13 @@ class SeedResolver:
             case "ok" | "rejected:leave":
                 return ""
             case "refused":
-                return "nothing listens there"
+                return "nothing is listening there"
             case "reset" if self._settings.secret or self._settings._uses_tokens:
                 return "the node there has no cluster secret, or it is not a microos node"
             case "reset":
-                return "closes the connection"
+                return "the peer closed the connection"
             case "timeout":
-                return "no answer"
+                return "no response"
             case "failed":
                 return "cannot be reached"
             case "rejected:name":
@@ -129,10 +130,11 @@ class SeedResolver:
                     "choose another name"
                 )
             case "rejected:cluster":
-                return f"the node there has another cluster label than {label!r}"
+                return f"the node there has a cluster label other than {label!r}"
             case "rejected:unauthenticated":
                 return (
-                    f"the node there has another secret, or another cluster label than {label!r}, "
+                    "the node there has a different secret, or a cluster label other than "
+                    f"{label!r}, "
                     "or it requires a join token"
                 )
             case "rejected:plain":
@@ -152,9 +154,9 @@ class SeedResolver:
                     "data directory"
                 )
             case "rejected:foreign":
-                return "the program there is not a microos node"
+                return "the process there is not a microos node"
             case outcome:
-                return f"refuses this node ({outcome.removeprefix('rejected:')})"
+                return f"rejected this node ({outcome.removeprefix('rejected:')})"
 
     def waiting(self, me: Address, *, seeds_ok: bool) -> str:
         """Describe what this node is waiting for before it can belong to a cluster.

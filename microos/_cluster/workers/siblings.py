@@ -83,10 +83,10 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
         if other.cluster != self.cluster:
             return f"it belongs to cluster {other.cluster!r}, not {self.cluster!r}"
         if not _overlap(other.secrets, self.secrets):
-            return "it has another cluster secret"
+            return "it has a different cluster secret"
         if not _overlap(other.services, self.services):
             return (
-                f"it is another application, with the services {list(other.services)} "
+                f"it is a different application, with the services {list(other.services)} "
                 f"instead of {list(self.services)}"
             )
         if other.pid == self.pid:

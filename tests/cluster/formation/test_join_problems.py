@@ -27,15 +27,15 @@ NEWCOMER = f"10.0.0.2:{PORT}"
     ("secret", "changes", "problem"),
     [
         (None, {"name": "n0"}, f"{SEED}: the name 'n0' is taken by the node at {SEED}; choose an"),
-        (None, {"seeds": (NOBODY,)}, f"{NOBODY}: nothing listens there"),
-        (None, {"seeds": (SILENT,)}, f"{SILENT}: no answer"),
+        (None, {"seeds": (NOBODY,)}, f"{NOBODY}: nothing is listening there"),
+        (None, {"seeds": (SILENT,)}, f"{SILENT}: no response"),
         (None, {"seeds": (f"n9:{PORT}",)}, f"n9:{PORT} does not resolve to an address"),
         (None, {"seeds": (NEWCOMER,), "bootstrap": "join"}, f"the only seed {NEWCOMER} is this"),
-        (None, {"cluster": "shop"}, f"{SEED}: the node there has another cluster label than 'sho"),
+        (None, {"cluster": "shop"}, f"{SEED}: the node there has a cluster label other than 'sho"),
         (None, {"secret": KEY}, f"{SEED}: the node there has no cluster secret, or it is n"),
         (KEY, {"secret": None}, f"{SEED}: the node there requires the cluster secret; set MICROO"),
-        (KEY, {"secret": OTHER}, f"{SEED}: the node there has another secret, or another cluster"),
-        (KEY, {"cluster": "shop"}, f"{SEED}: the node there has another secret, or another clust"),
+        (KEY, {"secret": OTHER}, f"{SEED}: the node there has a different secret, or a cluster l"),
+        (KEY, {"cluster": "shop"}, f"{SEED}: the node there has a different secret, or a cluster"),
     ],
 )
 def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
@@ -67,8 +67,8 @@ def test_different_seeds_are_reported_by_both_nodes() -> None:
         await cluster.sleep(20.0)
 
         said = [node.statistics().reason for node in cluster.nodes]
-        assert f"{b} has other seeds ({a}, {b}, {c}); configure the same seeds" in said[0]
-        assert f"{a} has other seeds ({a}, {b}); configure the same seeds" in said[1]
+        assert f"{b} has different seeds ({a}, {b}, {c}); configure the same seeds" in said[0]
+        assert f"{a} has different seeds ({a}, {b}); configure the same seeds" in said[1]
 
     run_cluster(scenario, 3, seed=2, first=0)
 
