@@ -1,19 +1,20 @@
-"""The HTTP application of a node: health for Kubernetes, metrics for Prometheus, logins, an API.
+"""A node's ASGI application: health probes, Prometheus metrics, OAuth, the API and the console.
 
     from microos.http import create_app
+
     app.mount("/microos", create_app())          in FastAPI or Starlette
 
-`microos-node --http HOST:PORT` serves it as well.
+`microos-node --http HOST:PORT` serves the same application.
 
-| path | |
+| path | purpose |
 |---|---|
 | `/` | the web console (`_pages.py`) |
-| `/health/live` | 200 while the node's event loop answers, else 503: restart the process |
-| `/health/ready` | 200 while the node is ready and no check fails, else 503: send no requests |
-| `/metrics` | the metrics of the program and of its node; they need no node |
+| `/health/live` | liveness probe: 200 while the node's event loop responds, otherwise 503 |
+| `/health/ready` | readiness probe: 200 while the node is ready and healthy, otherwise 503 |
+| `/metrics` | application and node metrics; this works without a node |
 | `/api/v1/…` | the admin operations that declare `http` (`_endpoint.py`), behind `_guard.py` |
-| `/api/v1/openapi.json` | their description (`_openapi.py`) |
-| `/oauth/…` | logins of users, and tokens (`_oauth.py`) |
+| `/api/v1/openapi.json` | the OpenAPI document for those operations (`_openapi.py`) |
+| `/oauth/…` | user login and token endpoints (`_oauth.py`) |
 """
 
 from __future__ import annotations
@@ -72,41 +73,50 @@ from microos.metrics._prometheus import accepted_type, render_metrics
 T = TypeVar("T")
 
 BODY_MAX = 2 * MIB
-"""The size of a request body, which fits an event of 1 MiB in base64."""
+"""The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
 WAIT = 10.0
-"""Seconds that a request waits for a thread. After that, its client may have given up on it."""
+"""Seconds that a request may wait for a thread. By then, its client has probably given up."""
 
 HEARTBEAT = 1.0
-"""Seconds after which an idle stream sends a comment and checks the token again."""
+"""Seconds after which an idle stream sends a keep-alive comment and revalidates its token."""
 
 TOKEN = "microos.token"
-"""The key of the ASGI scope in which `GuardMiddleware` leaves the result of `authenticate`."""
+"""The ASGI scope key under which `GuardMiddleware` stores the result of `authenticate`."""
 
 LOGINS_MAX, LOGINS_WAITING = 8, 64
-"""Requests for logins and tokens that run, and that may wait. They must not take all threads."""
+"""Limits on running and queued OAuth requests, so that they can't exhaust the threads."""
 
 ACTIONS_MAX, ACTIONS_WAITING = 64, 256
-"""The same for requests that call, change or publish something."""
+"""Limits on running and queued API requests that call, change or publish something."""
 
 READS_MAX, READS_WAITING = 32, 256
-"""The same for all other requests of the API. They may wait for nodes that do not answer."""
+"""Limits on running and queued API reads, which can block on unresponsive nodes."""
 
 LOGINS_OF_ONE = 32
-"""Those of one client. Otherwise, it could keep all others from logging in."""
+"""The limit on pending OAuth requests per client, so that one can't lock out all the others."""
 
 
 def create_app(node: Any = None) -> Starlette:
-    """Return the application.
+    """Return an ASGI application that serves health probes, metrics, the HTTP API and the console.
+
+    It also includes the OAuth endpoints. Mount it in a FastAPI or Starlette application, or run it
+    with any ASGI server.
 
     Args:
-        node: A node of `microos.blocking`, whose health is shown. Default: the only open one.
+        node: The `microos.blocking` node to expose. Defaults to the only node that is open in this
+            process at the time of each request.
+
+    Example:
+        >>> from fastapi import FastAPI
+        >>> app = FastAPI()
+        >>> app.mount("/microos", microos.http.create_app())
     """
 
     def find() -> Any:
         return blocking.current_node() if node is None else node
 
-    # Starlette runs `def` functions in threads, so they may wait for the node.
+    # Starlette runs `def` endpoints in its thread pool, so they can block on the node.
 
     def live(request: Request) -> Response:
         try:
@@ -151,9 +161,9 @@ def create_app(node: Any = None) -> Starlette:
 
 
 def _refuse_path(request: Request, error: Exception) -> Response:
-    """Answer a request for a path that does not exist, or that has other methods."""
+    """Return the JSON error response for an unknown path or an unsupported method."""
     assert isinstance(error, HTTPException)
-    text = f"{request.method} {request.url.path}: there is no such request"
+    text = f"{request.method} {request.url.path}: no such endpoint"
     refusal = _failure(RejectedError(text, reason="unknown_endpoint"))
     refusal.status_code = error.status_code
     refusal.headers.update(error.headers or {})
@@ -166,11 +176,11 @@ def _health(node: str, fault: str, **more: Any) -> Response:
 
 
 class SlowRequestThreads:
-    """Threads for requests that take long, so that health checks still find a free one.
+    """A bounded thread pool for slow requests, which keeps them from starving health probes.
 
     Args:
-        count: Most requests that run at once.
-        waiting: Most requests that wait. Further ones are refused.
+        count: The maximum number of concurrent requests.
+        waiting: The maximum number of queued requests. Any more are rejected.
     """
 
     def __init__(self, count: int, waiting: int) -> None:
@@ -179,14 +189,14 @@ class SlowRequestThreads:
 
     @cached_property
     def _limiter(self) -> anyio.CapacityLimiter:
-        """Made by the first request, because it belongs to the event loop of the server."""
+        """Created on first use, because it belongs to the server's event loop."""
         return anyio.CapacityLimiter(self._count)
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Run a function in one of the threads.
+        """Run a function in a worker thread.
 
         Raises:
-            OverloadedError: Too many requests wait, or no thread became free within `WAIT`.
+            OverloadedError: If the queue is full, or no thread becomes available within `WAIT`.
         """
         borrower, has_thread = object(), False
         if self._limiter.statistics().tasks_waiting < self._waiting:
@@ -194,7 +204,7 @@ class SlowRequestThreads:
                 await self._limiter.acquire_on_behalf_of(borrower)
                 has_thread = True
         if not has_thread:
-            raise OverloadedError("too many requests like this one at once; try again later")
+            raise OverloadedError("too many concurrent requests of this kind; try again later")
         try:
             return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
         finally:
@@ -202,30 +212,30 @@ class SlowRequestThreads:
 
 
 async def read_body(request: Request) -> bytes:
-    """Return the body of a request, or raise LimitError if it is too large."""
+    """Return the request body, or raise `LimitError` if it exceeds `BODY_MAX`."""
     body = bytearray()
     async for part in request.stream():
         body += part
         if len(body) > BODY_MAX:
-            raise LimitError(f"the request has more than {BODY_MAX} bytes; send less")
+            raise LimitError(f"the request body exceeds {BODY_MAX} bytes; send a smaller one")
     return bytes(body)
 
 
 class OAuthApp:
-    """Passes requests on to the authorization server, in threads of their own.
+    """Dispatches requests to the authorization server, using a dedicated thread pool.
 
     Args:
-        find: Returns a node of `microos.blocking`.
+        find: A function that returns the `microos.blocking` node.
     """
 
     def __init__(self, find: Callable[[], Any]) -> None:
         self._server = oauth.AuthorizationServer(find)
         self._threads = SlowRequestThreads(LOGINS_MAX, LOGINS_WAITING)
         self._pending: Counter[bytes] = Counter()
-        """By client: its requests that run or wait."""
+        """The number of running and queued requests per client network."""
 
     def routes(self) -> list[BaseRoute]:
-        """Return the routes of the application."""
+        """Return the routes of the OAuth endpoints."""
         return [
             Route(path, partial(self._respond, function), methods=methods.split())
             for path, (methods, function) in self._server.paths.items()
@@ -239,7 +249,7 @@ class OAuthApp:
         self._pending[client] += 1
         try:
             if self._pending[client] > LOGINS_OF_ONE:
-                raise OverloadedError("too many logins at once; try again later")
+                raise OverloadedError("too many concurrent logins; try again later")
             asked = oauth.OAuthRequest(
                 request.method,
                 str(request.url.replace(query="")),
@@ -275,7 +285,7 @@ class GuardMiddleware:
                 response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
             await response(scope, receive, send)
             return
-        # Names may contain a slash, so the routes see the path before `%2F` is decoded.
+        # Names may contain a slash, so route on the path before `%2F` is decoded.
         root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
         scope["path"] = root + raw[len(quote(root)) :]
         with internal_work() if scope.get("method") == "GET" else nullcontext():
@@ -283,7 +293,7 @@ class GuardMiddleware:
 
 
 def _api(find: Callable[[], Any]) -> list[BaseRoute]:
-    """Return the routes of the admin operations, their index and their OpenAPI document."""
+    """Return the routes for the admin operations, the API index and the OpenAPI document."""
     reads, writes = (
         SlowRequestThreads(READS_MAX, READS_WAITING),
         SlowRequestThreads(ACTIONS_MAX, ACTIONS_WAITING),
@@ -374,8 +384,9 @@ class OperationApp:
 async def _until_stopped(
     reader: StreamReader, chunk: bytes, request: Request
 ) -> AsyncIterator[bytes]:
-    # Uvicorn waits for all responses without telling them that it is stopping. In the main thread
-    # it handles signals itself, and `Server` runs it in another thread.
+    # Uvicorn waits for all responses without telling them that it is stopping, so find the server
+    # and poll it. It is either the SIGTERM handler's owner or, under `HttpServer`, in the app
+    # state.
     handler = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     server = getattr(request.app.state, "server", handler)
     # It's too late for an error status. A client that reconnects receives the error.
@@ -386,7 +397,7 @@ async def _until_stopped(
 
 
 async def _read(reader: StreamReader, timeout: float) -> bytes:
-    # The limit on readers bounds these threads, and cancelling the reader ends an abandoned one.
+    # The reader limit bounds these threads, and cancelling the reader stops an abandoned one.
     return await anyio.to_thread.run_sync(
         reader.read, timeout, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)
     )

@@ -1,8 +1,8 @@
-"""The attempts of an HTTP request to a service, for the adapters of HTTP clients.
+"""Load balancing and retries for the HTTP client adapters.
 
-The host of the request is the name of a service. The router chooses the instance and learns the
-outcome (`router/_choice.py`). A request that has failed is sent to another instance if its method
-is idempotent and the policy of `SERVICE.*` allows it.
+The request's host is a service name. The router picks an instance and records the outcome
+(`router/_choice.py`). A failed request is retried on another instance if its method is idempotent
+and the `SERVICE.*` policy allows it.
 
 Source: RFC 9110, section 9.2.2, for the idempotent methods.
 """
@@ -20,14 +20,14 @@ from microos.router._choice import Choice
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
 UNAVAILABLE = 503
-"""The instance cannot serve requests, which counts against its circuit breaker."""
+"""The instance can't serve requests, which counts against its circuit breaker."""
 
 UPSTREAM_FAILED = (502, 504)
-"""Something that the instance depends on has failed, which leaves its circuit closed."""
+"""One of the instance's dependencies has failed, which doesn't trip its circuit breaker."""
 
 
 class HttpAttempt:
-    """One attempt of a request, as a block. An error is suppressed if another attempt follows."""
+    """A context manager for one attempt. It suppresses errors if the request will be retried."""
 
     def __init__(self, node: Any, service: str, choice: Choice, *, may_repeat: bool) -> None:
         self._node = node
@@ -36,10 +36,10 @@ class HttpAttempt:
         self._may_repeat = may_repeat
         self._has_failed = False
         self.next: Choice | None = None
-        """For the next attempt; None: this is the last one."""
+        """The instance chosen for the retry, or None if this is the last attempt."""
 
     def answered(self, status: int) -> None:
-        """Record the status of the answer."""
+        """Record the response's status code."""
         if status == UNAVAILABLE or status in UPSTREAM_FAILED:
             self._has_failed = True
             self._choice.fail(f"status {status}", upstream=status in UPSTREAM_FAILED)
@@ -58,12 +58,12 @@ class HttpAttempt:
             try:
                 self.next = self._node.router.select(self._service, after=self._choice)
             except MicroosError:
-                pass  # The program gets the outcome of this attempt.
+                pass  # No retry is possible, so the application gets this attempt's outcome.
         return self.next is not None
 
 
 def attempts(node: Any, service: str, *, may_repeat: bool) -> Iterator[HttpAttempt]:
-    """Yield the attempts of one request, each after the failure of the one before."""
+    """Yield the first attempt of a request, and a further one after each retryable failure."""
     choice: Choice | None = node.router.select(service)
     while choice is not None:
         attempt = HttpAttempt(node, service, choice, may_repeat=may_repeat)
@@ -72,10 +72,10 @@ def attempts(node: Any, service: str, *, may_repeat: bool) -> Iterator[HttpAttem
 
 
 def is_service(node: Any, host: str, port: int | None) -> bool:
-    """Return whether a host is the name of a service.
+    """Return whether a URL's host should be resolved as a service name.
 
-    An unknown name without a dot and without a port counts as one, so that the error names the
-    service. With a port, such as in `http://keycloak:8080`, it is a host.
+    An unknown name with neither a dot nor a port counts as a service, so that the resulting error
+    names the missing service. With a port, as in `http://keycloak:8080`, it is an ordinary host.
     """
     is_address = "." in host or ":" in host or host == "localhost" or port is not None
     return bool(node.discovery.instances(host)) or not is_address

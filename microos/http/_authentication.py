@@ -1,4 +1,4 @@
-"""Turn the token of an HTTP request into the account that it names.
+"""Bearer token authentication for FastAPI, Starlette, Flask and Django applications.
 
     @app.get("/orders")                                                       FastAPI
     async def orders(user: Annotated[Identity, Depends(requires("orders:read"))]): ...
@@ -7,9 +7,9 @@
     app.wsgi_app = WsgiAuthMiddleware(app.wsgi_app)                           Flask
     application = WsgiAuthMiddleware(application)                             Django, in wsgi.py
 
-The node checks the token by itself. Calls that the request makes carry the token, so the handlers
-of other services see the same account. The identity ends with the request, which includes a
-streamed response and Starlette's background tasks (see `acting_as`).
+The node verifies tokens locally. Calls made during the request carry the token, so handlers in
+other services see the same account. The identity lasts until the request is complete, including any
+streamed response and Starlette background tasks (see `acting_as`).
 
 Source: RFC 6750, bearer tokens.
 """
@@ -34,21 +34,23 @@ CHALLENGES = {
     "unauthenticated": (401, "invalid_token"),
     "forbidden": (403, "insufficient_scope"),
 }
-"""Status and error code of a refusal, by its reason."""
+"""Maps the reason of an `UnauthorizedError` to an HTTP status and an RFC 6750 error code."""
 
 JSON = b"application/json"
 
 
 def check(authorization: str, scope: str | None, node: Any = None) -> Identity | None:
-    """Return the account of a request. Call it in a thread.
+    """Authenticate a request and return its identity. This blocks, so call it from a thread.
 
     Args:
-        authorization: The header of the request; empty: it has none.
-        scope: The token needs it. Empty: any valid token. None: a request without one passes.
-        node: A node of `microos.blocking`. Default: the only open one.
+        authorization: The `Authorization` header, or an empty string if there is none.
+        scope: The scope that the token must have. An empty string accepts any valid token, and None
+            also allows anonymous requests.
+        node: A `microos.blocking` node. Defaults to the only open one.
 
     Raises:
-        UnauthorizedError: `no_token`, `unauthenticated` (the token is not valid), `forbidden`.
+        UnauthorizedError: With the reason `no_token`, `unauthenticated` (the token is invalid) or
+            `forbidden`.
     """
     kind, _, token = authorization.partition(" ")
     if kind.lower() != "bearer":
@@ -62,13 +64,13 @@ def check(authorization: str, scope: str | None, node: Any = None) -> Identity |
     identity = found.auth.verify(token.strip())
     if scope and scope not in identity.scopes:
         raise UnauthorizedError(
-            f"the account {identity.name!r} may not do this: its token lacks the scope {scope!r}"
+            f"the account {identity.name!r} is not authorized: its token lacks the scope {scope!r}"
         )
     return identity  # type: ignore[no-any-return]
 
 
 def challenge(error: UnauthorizedError, scope: str | None = None) -> tuple[int, str]:
-    """Return the status of a refusal, and the value of its `WWW-Authenticate`."""
+    """Return the status code and `WWW-Authenticate` header for a denied request."""
     status, code = CHALLENGES[error.reason]
     values = {"error": code, "error_description": printable(str(error)), "scope": scope or ""}
     found = ", ".join(f'{name}="{value}"' for name, value in values.items() if value)
@@ -76,33 +78,44 @@ def challenge(error: UnauthorizedError, scope: str | None = None) -> tuple[int, 
 
 
 def printable(text: str) -> str:
-    """Return a text as OAuth allows it in descriptions: ASCII without quotes and backslashes."""
+    """Replace the characters that OAuth forbids in error descriptions."""
     return "".join(c if " " <= c <= "~" and c not in '"\\' else "?" for c in text)
 
 
 class NoParentheses:
-    """FastAPI cannot read it from a request. So it refuses `Depends(requires)`, which would protect
-    nothing: write `Depends(requires())`.
+    """A type that FastAPI can't read from a request, which makes it reject `Depends(requires)`.
+
+    Without the parentheses of `Depends(requires())`, the route would be silently unprotected.
     """
 
 
 def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
-    """Return a dependency for FastAPI: the `Identity` of a request with a valid token.
+    """Return a FastAPI dependency that authenticates a request and provides its `Identity`.
+
+    A request without a valid bearer token gets a 401 response, and one whose token lacks the scope
+    gets a 403.
 
     Args:
-        scope: The token needs it. Default: any valid token.
+        scope: The scope that the token must have. By default, any valid token is accepted.
+
+    Example:
+        >>> from fastapi import Depends, FastAPI
+        >>> app = FastAPI()
+        >>> @app.get("/orders")
+        ... async def orders(user=Depends(microos.http.requires("orders:read"))):
+        ...     return {"account": user.name}
     """
     assert isinstance(scope, str)
     from fastapi import Depends, HTTPException, Security
     from fastapi.requests import HTTPConnection
     from fastapi.security import HTTPBearer
 
-    # FastAPI describes it in the OpenAPI document.
+    # `Security` makes FastAPI list the requirement in its OpenAPI document.
     bearer = Security(
         HTTPBearer(auto_error=False, scheme_name="token"), scopes=[scope] if scope else []
     )
 
-    def checked(sent: Any = bearer) -> Any:  # In a thread.
+    def checked(sent: Any = bearer) -> Any:  # FastAPI runs this in its thread pool.
         try:
             return check(f"Bearer {sent.credentials}" if sent else "", scope)
         except UnauthorizedError as error:
@@ -112,9 +125,9 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     account = Depends(checked)
 
     async def identity(request: Any, found: Any = account) -> AsyncIterator[Any]:
-        for name in ("app", "router"):  # In a mounted application, the router is the outer one's.
+        for name in ("app", "router"):  # In a mounted app, `router` is the outer app's.
             _RequestBoundary.install(request.scope[name])
-        with _RouteIdentity(found):  # In the task of the request.
+        with _RouteIdentity(found):  # This runs in the request's task.
             yield found
 
     identity.__annotations__["request"] = HTTPConnection  # FastAPI can't resolve a local import.
@@ -122,10 +135,10 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
 
 
 class _RequestBoundary:
-    """Keeps an identity from `requires` out of the next request on the same connection.
+    """Keeps an identity set by `requires` from leaking into the connection's next request.
 
-    That request may inherit the context and begin while its predecessor still runs background
-    tasks. A dependency cannot wrap `receive` and `send` as `AsgiAuthMiddleware` does, so it puts
+    That request may inherit the context and start while its predecessor is still running background
+    tasks. A dependency can't wrap `receive` and `send` as `AsgiAuthMiddleware` does, so it installs
     this middleware in front of the application instead.
     """
 
@@ -143,16 +156,27 @@ class _RequestBoundary:
 
 
 class _RouteIdentity(acting_as):
-    """An identity from `requires`, as opposed to one that outer middleware has set."""
+    """Marks an identity as set by `requires` rather than by outer middleware."""
 
 
 class AsgiAuthMiddleware:
-    """Middleware for Starlette, FastAPI and other ASGI applications.
+    """Bearer token authentication for Starlette, FastAPI and other ASGI applications.
+
+    During a request, `current_identity()` returns the token's account, and calls to other services
+    carry the token. An invalid token gets a 401 response, and a token that lacks the required scope
+    gets a 403.
 
     Args:
-        scope: Every request needs a token with this scope; empty: any valid token. Default:
-            requests without a token pass as well, and `current_identity()` is None.
-        node: A node of `microos.blocking`. Default: the only open one of this process.
+        app: The ASGI application to wrap.
+        scope: The scope that every request's token must have, or an empty string to require any
+            valid token. With None (the default), anonymous requests are also allowed, and
+            `current_identity()` returns None for them.
+        node: A `microos.blocking` node. Defaults to the only open node in this process.
+
+    Example:
+        >>> from fastapi import FastAPI
+        >>> app = FastAPI()
+        >>> app.add_middleware(microos.http.AsgiAuthMiddleware, scope="orders:read")
     """
 
     def __init__(self, app: AsgiApp, scope: str | None = None, node: Any = None) -> None:
@@ -161,7 +185,7 @@ class AsgiAuthMiddleware:
         self._node = node
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Authenticate a request, and pass it to the application if it is allowed."""
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
@@ -183,7 +207,21 @@ class AsgiAuthMiddleware:
 
 
 class WsgiAuthMiddleware:
-    """The same as `AsgiAuthMiddleware`, for Flask, Django and other WSGI applications."""
+    """Bearer token authentication for Flask, Django and other WSGI applications.
+
+    It behaves like `AsgiAuthMiddleware`.
+
+    Args:
+        app: The WSGI application to wrap.
+        scope: The scope that every request's token must have, or an empty string to require any
+            valid token. With None (the default), anonymous requests are also allowed.
+        node: A `microos.blocking` node. Defaults to the only open node in this process.
+
+    Example:
+        >>> from flask import Flask
+        >>> app = Flask("shop")
+        >>> app.wsgi_app = microos.http.WsgiAuthMiddleware(app.wsgi_app, scope="orders:read")
+    """
 
     def __init__(self, app: WsgiApp, scope: str | None = None, node: Any = None) -> None:
         self._app = app
@@ -193,7 +231,7 @@ class WsgiAuthMiddleware:
     def __call__(
         self, environment: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        """Answer a request."""
+        """Authenticate a request, and pass it to the application if it is allowed."""
         try:
             header = environment.get("HTTP_AUTHORIZATION", "")
             identity = check(header, self._scope, self._node)
@@ -203,7 +241,7 @@ class WsgiAuthMiddleware:
             headers = [("WWW-Authenticate", value), ("Content-Type", JSON.decode())]
             start_response(f"{status} {reason}", headers)
             return [_body(error)]
-        # The request gets a context of its own, so nothing stays behind in the server's thread.
+        # Run the request in its own context, so that no identity lingers in the server's thread.
         context, acting = copy_context(), acting_as(identity)
         context.run(acting.__enter__)
         try:
@@ -216,7 +254,7 @@ class WsgiAuthMiddleware:
 
 
 class _WsgiResponseBody:
-    """A response body. The application may still be running while the server iterates over it."""
+    """Iterates over a response body in the request's context, since it may run application code."""
 
     def __init__(self, parts: Iterable[bytes], context: Context, acting: acting_as) -> None:
         self._parts = parts
@@ -229,7 +267,7 @@ class _WsgiResponseBody:
             yield part
 
     def close(self) -> None:
-        """End the request. The server calls this."""
+        """Finish the request. The WSGI server calls this."""
         try:
             self._context.run(getattr(self._parts, "close", tuple))
         finally:

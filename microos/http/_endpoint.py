@@ -50,10 +50,10 @@ from microos.http._responses import (
 T = TypeVar("T")
 
 READ_TIMEOUT, WRITE_TIMEOUT = 2.0, 5.0
-"""The `timeout` of an operation, in seconds."""
+"""The timeouts that operations run with, in seconds."""
 
 STREAM_BUFFER = 16
-"""Items that wait for a slow reader before the operation is blocked."""
+"""The number of items buffered for a slow reader before the operation sees backpressure."""
 
 ETAG = r'"[0-9]{1,38}"'
 CONDITIONS = {"if-match", "if-none-match"}
@@ -61,7 +61,7 @@ CONDITIONS = {"if-match", "if-none-match"}
 
 @dataclass(frozen=True)
 class HttpBinding:
-    """How the parameters and the result of an operation appear over HTTP."""
+    """Maps an operation's parameters and result to HTTP."""
 
     operation: AdminOperation
     method: str
@@ -97,22 +97,22 @@ def bindings() -> list[HttpBinding]:
 
 
 class ApiRequest(NamedTuple):
-    """A request that has passed the guard."""
+    """An authenticated API request."""
 
     method: str
     path: str
     token: str
-    """The token of its account. Empty if it has sent the token of the node."""
+    """The account's access token, or an empty string if the request used the node's token."""
     headers: Mapping[str, str]
     names: Mapping[str, str]
-    """The parameters in the path, still percent-encoded."""
+    """The path parameters, still percent-encoded."""
     query: Mapping[str, str]
     body: bytes = b""
 
 
 @dataclass
 class HttpCaller(AdminCaller):
-    """Authorizes a request in every policy mode, because its token is the only proof."""
+    """Enforces authorization in every policy mode, since the token is the only credential."""
 
     sends_json: bool = True
     path: str = ""
@@ -130,7 +130,7 @@ class HttpCaller(AdminCaller):
         check_scope(self.token, scope)
         if not self.token:
             return None
-        # A call needs no log line, because its trace names the account.
+        # Calls need no audit log entry, because their trace already names the account.
         changes = self.path if operation.is_mutation and operation.resource != "call" else ""
         return await self.node._auth.admit(self.token, operation.resource, scope, changes=changes)
 
@@ -179,7 +179,9 @@ class OperationEndpoint:
         return given | {name: unquote(value) for name, value in request.names.items()}
 
     def _reject_unused(self, request: ApiRequest) -> None:
-        """Reject input that a write doesn't read, because it may be a condition on that write."""
+        """Reject input that a write would ignore, since the client may mean it as a
+        precondition.
+        """
         method, headers = self._binding.method, request.headers
         if self._binding.has_body and request.query:
             raise RejectedError(f"{method} takes no query; send its parameters in the body")
@@ -207,7 +209,7 @@ class OperationEndpoint:
         return response
 
     async def _invoke(self, caller: HttpCaller, arguments: dict[str, Any]) -> tuple[Any, Any]:
-        """Return the result and the metadata of a request. This runs in the node's thread."""
+        """Return a request's result and response metadata. This runs in the node's thread."""
         started, items = time.monotonic(), list[Any]()
 
         async def collect(item: Any) -> None:
@@ -237,7 +239,7 @@ class OperationEndpoint:
             meta.missing = [
                 MissingNode(name, "timeout" if state == "alive" else state)
                 for name, state in states.items()
-                # If the operation didn't query every node, gossip says which can't have responded.
+                # If the operation didn't query every node, infer the missing ones from gossip.
                 if (state != "alive" if missing is None else name in missing)
             ]
             meta.responded = len(states) - len(meta.missing)
@@ -274,7 +276,7 @@ class OperationEndpoint:
 
 
 def _parse_query(text: str, kind: Any) -> Any:
-    """Convert a query value. An invalid one is returned as it is, for `invoke` to report."""
+    """Convert a query parameter. An invalid one is returned unchanged, for `invoke` to report."""
     with suppress(*DECODE_ERRORS):
         return msgspec.convert(text, kind, strict=False)
     with suppress(ValueError, *DECODE_ERRORS):
@@ -328,5 +330,5 @@ class StreamReader:
                 raise self._error from self._error.__cause__
             if not items:
                 return None
-        await self._caller.authorize(self._operation, self._arguments)  # The token may be revoked.
+        await self._caller.authorize(self._operation, self._arguments)  # It may have been revoked.
         return items

@@ -1,20 +1,20 @@
-"""Durable events as CloudEvents 1.0.
+"""Converts between durable events and CloudEvents 1.0.
 
 | event | CloudEvent |
 |---|---|
 | topic | `type` |
-| id | `id`; that of a received event is `SOURCE ID`, because only both together are unique |
+| id | `id`; a received event gets `SOURCE ID`, because only the pair is unique |
 | origin | `source`, as `/CLUSTER/ORIGIN` |
-| key | `partitionkey`, else `subject` |
+| key | `partitionkey`, falling back to `subject` |
 | time, position | `time`, `sequence` |
 | trace | `traceparent` |
 | value, content type | `data` or `data_base64`, `datacontenttype` |
-| metadata | all other attributes; those of a received event override the ones above |
+| metadata | all other attributes; for a received event, they override the ones above |
 
-JSON is stored like the values that programs publish, so handlers need not know the difference.
+JSON data is stored in the same way as values published from Python, so handlers see no difference.
 
-The CloudEvents SDK parses and validates events. It lacks the batch format, and it is more
-lenient than a server may be, so this module adds both the batches and a few checks.
+The CloudEvents SDK parses and validates events. It lacks the batch format and is too lenient for a
+server, so this module adds batches and a few stricter checks.
 
 Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
 """
@@ -109,17 +109,17 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
         for name, value in (attributes | raw).items()
         if value is not None
     }
-    for name in REQUIRED_ATTRIBUTES:  # The SDK would invent an id, which defeats deduplication.
+    for name in REQUIRED_ATTRIBUTES:  # The SDK would generate an ID, defeating deduplication.
         if not present.get(name):
-            raise ValueError(f"{name}: the attribute is missing; every CloudEvent has it")
+            raise ValueError(f"{name}: this required CloudEvents attribute is missing")
     if " " in present["source"]:
-        raise ValueError(f"source: expected a URI reference, found {present['source']!r}")
+        raise ValueError(f"source: expected a URI reference, got {present['source']!r}")
     if "time" in present:
         try:
             datetime.fromisoformat(present["time"])
         except ValueError as error:
             example, time = "2026-12-31T18:00:00Z", present["time"]
-            raise ValueError(f"time: expected {example}, found {time!r}") from error
+            raise ValueError(f"time: expected {example}, got {time!r}") from error
     try:
         return _create(present, data)
     except CloudEventValidationError as error:
@@ -165,7 +165,7 @@ def _string(name: str, value: object) -> str:
 
 
 def _value(data: Any, kind: str) -> Any:
-    """Return the value to publish: for JSON the decoded value, else bytes or text."""
+    """Return the value to publish: the decoded value for JSON, and bytes or a string otherwise."""
     if kind.endswith("+json"):
         return data if isinstance(data, bytes) else msgspec.json.encode(data)
     if kind in ("", JSON):
@@ -173,10 +173,10 @@ def _value(data: Any, kind: str) -> Any:
         try:
             encode_in_order(value)
         except ENCODE_ERRORS as error:
-            raise ValueError(f"data: MessagePack cannot carry it: {error}") from error
+            raise ValueError(f"data: cannot be encoded as MessagePack: {error}") from error
         return value
     if data is not None and not isinstance(data, str | bytes):
-        raise ValueError(f"data: expected a text, because datacontenttype is {kind}")
+        raise ValueError(f"data: expected a string, because datacontenttype is {kind}")
     return data or ""
 
 
@@ -188,7 +188,7 @@ def _from_json(name: str, data: bytes) -> Any:
 
 
 def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
-    """Return an event in the JSON format."""
+    """Return an event in the CloudEvents JSON format."""
     time = datetime.fromtimestamp(event.time, UTC).isoformat(timespec="milliseconds")
     found: dict[str, Any] = {
         "source": quote(f"/{cluster}/{event.origin}"),
@@ -199,7 +199,7 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     if event.span:
         trace, id = bytes.fromhex(event.trace), int(event.span, 16)
         found["traceparent"] = format_traceparent(trace, id, is_sampled=False)
-    # CloudEvents is stricter than metadata, such as that of dead letters.
+    # CloudEvents attributes are more restricted than our metadata, such as a dead letter's.
     for name, text in event.metadata.items():
         name = _other.sub("", name.lower())
         if name not in ("", "data") and (text or name not in _NEVER_EMPTY):

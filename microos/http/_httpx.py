@@ -1,10 +1,6 @@
-"""Let httpx find services by name, and choose among their instances like calls.
+"""Service discovery and load balancing for httpx.
 
-    client = httpx.Client(transport=HttpxTransport(node))            or httpx.AsyncClient
-    client.get("http://billing/invoices")
-
-`_attempts.py` has the rules. Each request carries the trace. Requests to other hosts are sent as
-they are. The same for requests: `_requests.py`.
+`_attempts.py` implements the retry rules, and `_requests.py` is the equivalent for requests.
 """
 
 from __future__ import annotations
@@ -19,11 +15,24 @@ from microos.trace import headers
 
 
 class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
-    """A transport for `httpx.Client` and `httpx.AsyncClient`.
+    """An httpx transport that resolves service names and balances requests across instances.
+
+    Pass it to `httpx.Client` or `httpx.AsyncClient`, and use a service name as the host, as in
+    `http://billing/invoices`. Such requests carry the current trace context, and idempotent ones
+    are retried on another instance. Requests to other hosts are sent unchanged.
+
+    Cancelling an async request cancels the inner transport's request, which isn't retried.
 
     Args:
-        node: As the program got it from `open`.
-        inner: Sends the requests. Default: a new `httpx.HTTPTransport` or `AsyncHTTPTransport`.
+        node: The node, as returned by `open`.
+        inner: The transport that sends the requests. Defaults to a new `httpx.HTTPTransport` or
+            `httpx.AsyncHTTPTransport`.
+
+    Example:
+        >>> import httpx
+        >>> client = httpx.AsyncClient(transport=microos.http.HttpxTransport(node))
+        >>> response = await client.get("http://billing/invoices")  # doctest: +SKIP
+        >>> await client.aclose()
     """
 
     def __init__(self, node: Any, inner: Any = None) -> None:
@@ -31,7 +40,14 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         self._inner = inner
 
     def handle_request(self, request: Any) -> Any:
-        """Send a request; return the answer. `httpx.Client` calls this."""
+        """Send a request and return its `httpx.Response`. `httpx.Client` calls this.
+
+        Args:
+            request: The `httpx.Request` to send.
+
+        Raises:
+            UnavailableError: If the service has no usable instance.
+        """
         inner = self._inner_or("HTTPTransport")
         if not is_service(self._node, request.url.host, request.url.port):
             return inner.handle_request(request)
@@ -46,7 +62,14 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         return response
 
     async def handle_async_request(self, request: Any) -> Any:
-        """Send a request; return the answer. `httpx.AsyncClient` calls this."""
+        """Send a request and return its `httpx.Response`. `httpx.AsyncClient` calls this.
+
+        Args:
+            request: The `httpx.Request` to send.
+
+        Raises:
+            UnavailableError: If the service has no usable instance.
+        """
         inner = self._inner_or("AsyncHTTPTransport")
         if not is_service(self._node, request.url.host, request.url.port):
             return await inner.handle_async_request(request)
@@ -77,12 +100,12 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
 
 
 def _may_repeat(request: Any) -> bool:
-    # A body of unknown length comes from an iterator, which can be read only once.
+    # A chunked body comes from an iterator, so it can't be replayed.
     return request.method in IDEMPOTENT and "transfer-encoding" not in request.headers
 
 
 def _directed(request: Any, instance: Instance) -> Any:
-    """Return a request of httpx as it is sent to an instance."""
+    """Return a copy of an httpx request that is addressed to `instance`."""
     base = type(request.url)(instance.url)
     path = base.raw_path.rstrip(b"/") + request.url.raw_path
     url = base.copy_with(raw_path=path)

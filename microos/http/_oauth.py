@@ -1,26 +1,26 @@
-"""The authorization server of OAuth 2: logins of users, and tokens for programs.
+"""An OAuth 2 authorization server, which logs users in and issues tokens to clients.
 
-    browser ──▶ /oauth/authorize: name and password ──▶ a URL of the program, with a code
-    program ──▶ /oauth/token: the code, or its own secret ──▶ tokens
+    browser ──▶ /oauth/authorize: name and password ──▶ the client's redirect URI, with a code
+    client  ──▶ /oauth/token: the code, or its own secret ──▶ tokens
 
-| path | |
+| path | purpose |
 |---|---|
 | `/oauth/authorize` | the login page |
-| `/oauth/token` | tokens for a client secret, a code or a refresh token |
-| `/oauth/introspect` | whether a token is valid (RFC 7662) |
-| `/oauth/revoke` | ends a token, and its login (RFC 7009) |
-| `/oauth/jwks` | the public keys, for programs that check tokens themselves (RFC 7517) |
-| `/.well-known/oauth-authorization-server` | all of these, for clients (RFC 8414) |
+| `/oauth/token` | exchanges a client secret, an authorization code or a refresh token for tokens |
+| `/oauth/introspect` | token introspection (RFC 7662) |
+| `/oauth/revoke` | revokes a token and its login (RFC 7009) |
+| `/oauth/jwks` | the public keys, for applications that verify tokens themselves (RFC 7517) |
+| `/.well-known/oauth-authorization-server` | server metadata, for discovery (RFC 8414) |
 | `/.well-known/openid-configuration` | the same document, for a server mounted below a path |
 
-Every node answers, also for logins that have begun at another one. `node.auth` does the work.
+Any node can continue a login that started on another. The logic lives in `node.auth`.
 
     attack                                                  stopped by
-    a link lets the code be sent to another website         only registered URLs get an answer
-    a code is copied                                        PKCE; it works once
-    another website submits the login form                  a random value in form and cookie
-    another website shows the login page in a frame         the headers of the page
-    a program tries many passwords                          `auth/_secrets.py`
+    a crafted link redirects the code to another website    only registered redirect URIs are used
+    an authorization code is intercepted                    PKCE; codes are single-use
+    another website submits the login form (CSRF)           a double-submit cookie
+    another website frames the login page (clickjacking)    the page's headers
+    a client brute-forces passwords                         `auth/_secrets.py`
 
 Sources: RFC 6749, RFC 7636 (PKCE), RFC 9207 (`iss`), RFC 9700 (best current practice).
 """
@@ -57,23 +57,23 @@ from microos.http._authentication import printable
 from microos.http._responses import RawResponse
 
 PARAMETERS_MAX = 50
-"""Parameters of a request."""
+"""The maximum number of parameters in a query string or form."""
 
 COOKIE = "microos_login"
 
 ENDPOINT = re.compile(r"/(oauth|\.well-known)/[^/]+$")
-"""The part of a request's URL that follows the server's own URL."""
+"""Matches the part of a request URL that follows the server's base URL."""
 
 KEY = re.compile(r"[A-Za-z0-9_-]{43}")
-"""32 bytes in base64: a challenge of PKCE, or a cookie."""
+"""Matches 32 bytes in base64url, the form of PKCE challenges and of the CSRF cookie."""
 
 HEADERS = {
-    "Access-Control-Allow-Origin": "*",  # Web pages without a server ask for tokens themselves.
+    "Access-Control-Allow-Origin": "*",  # Single-page applications request tokens directly.
     "Cache-Control": "no-store",
     "Content-Type": "application/json",
     "X-Content-Type-Options": "nosniff",
 }
-"""Of all answers for programs."""
+"""The headers of every JSON response."""
 
 STYLE = """
 body { font: 16px/1.5 system-ui, sans-serif; margin: 10vh auto; max-width: 22rem; padding: 0 1rem }
@@ -85,7 +85,7 @@ input, button[value=allow] { width: 100% }
 PAGE_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Type": "text/html; charset=utf-8",
-    # Without `form-action`: browsers also apply it to the URLs to which a program redirects.
+    # `form-action` is omitted because browsers also apply it to the client's redirects.
     "Content-Security-Policy": "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; "
     f"style-src 'sha256-{b64encode(sha256(STYLE.encode()).digest()).decode()}'",
     "Referrer-Policy": "no-referrer",
@@ -94,7 +94,7 @@ PAGE_HEADERS = {
 }
 
 URL_SIGNS = ":/%#?=@[]!$&'()*+,;"
-"""Signs of a URL that are not encoded again."""
+"""Reserved URL characters, which must not be percent-encoded again."""
 
 PAGE = """<!doctype html>
 <html lang="en">
@@ -126,25 +126,25 @@ T = TypeVar("T")
 
 
 class OAuthRequest(msgspec.Struct, frozen=True):
-    """An HTTP request."""
+    """A request that is independent of the web framework."""
 
     method: str
     url: str
-    """Without the query."""
+    """The URL, without the query string."""
     query: str
     headers: Mapping[str, str]
-    """By names in lower case."""
+    """The headers, keyed by lowercase name."""
     cookies: Mapping[str, str]
     host: str
-    """The address of the client."""
+    """The client's IP address."""
     body: bytes
 
 
 class AuthorizationServer:
-    """Answers the requests of programs and browsers. Its methods run in threads.
+    """Handles the OAuth endpoints. Its methods block, so they run in worker threads.
 
     Args:
-        find: Returns a node of `microos.blocking`.
+        find: A function that returns the `microos.blocking` node.
     """
 
     def __init__(self, find: Callable[[], Any]) -> None:
@@ -161,12 +161,12 @@ class AuthorizationServer:
             # a mounted application cannot serve. Its §5 lets clients fall back to this location.
             "/.well-known/openid-configuration": metadata,
         }
-        """The allowed methods of each path, and the function that answers."""
+        """Maps each path to its allowed methods and its handler."""
 
     def _answer(
         self, function: Callable[[OAuthRequest, Mapping[str, str]], Any], request: OAuthRequest
     ) -> RawResponse:
-        """Answer a program with the result of a function, or with its error."""
+        """Call an endpoint function, and convert its result or error to a JSON response."""
         try:
             return _json(function(request, _form(request)))
         except (MicroosError, RuntimeError, ImportError) as error:
@@ -180,7 +180,7 @@ class AuthorizationServer:
         name: str = self._find().auth.issuer()
         return name if "://" in name else ENDPOINT.sub("", request.url)
 
-    # For programs.
+    # Endpoints for clients.
 
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         auth, kind = self._find().auth, _required(form, "grant_type")
@@ -202,7 +202,7 @@ class AuthorizationServer:
                 client.name, _required(form, "refresh_token"), issuer=issuer
             )
         else:
-            raise _refused("unsupported_grant_type", f"there is no grant type {kind!r}")
+            raise _refused("unsupported_grant_type", f"unsupported grant type {kind!r}")
         answer = {
             "access_token": token.access_token,
             "token_type": "Bearer",
@@ -254,7 +254,7 @@ class AuthorizationServer:
         }
 
     def _client(self, request: OAuthRequest, form: Mapping[str, str]) -> Account:
-        """Return the program that sends a request. Those without a secret only send their name."""
+        """Authenticate the client. Public clients have no secret and only send their ID."""
         auth = self._find().auth
         name, secret = _credentials(request, form)
         client = _account(auth, name)
@@ -264,7 +264,7 @@ class AuthorizationServer:
         return client  # type: ignore[no-any-return]
 
     def _prove(self, request: OAuthRequest, form: Mapping[str, str], check: Callable[..., T]) -> T:
-        """Call a function of `node.auth` with the name and the secret of a program."""
+        """Call a `node.auth` function with the client's ID and secret."""
         return self._check(request, *_credentials(request, form), check, is_user=False)
 
     def _check(
@@ -278,31 +278,31 @@ class AuthorizationServer:
     ) -> T:
         account = _account(self._find().auth, name)
         if account is not None and account.is_user != is_user:
-            secret = ""  # This is never right, and takes as long as any wrong one.
+            secret = ""  # This always fails, and takes as long as any other wrong secret.
         return check(name, secret, address=request.host)
 
-    # For browsers.
+    # Endpoints for browsers.
 
     def _authorize(self, request: OAuthRequest) -> RawResponse:
         try:
             return self._log_in(request, _form(request))
         except (MicroosError, RuntimeError) as error:
             if isinstance(error, RejectedError):
-                text = f"<p>The request was refused: {escape(str(error))}.</p>"
-                return _page("This link does not work", text, 400)
-            text = "<p>You cannot log in at the moment. Try again later.</p>"
+                text = f"<p>The request was rejected: {escape(str(error))}.</p>"
+                return _page("Invalid login link", text, 400)
+            text = "<p>Login is temporarily unavailable. Try again later.</p>"
             return _page("Try again later", text, 503)
 
     def _log_in(self, request: OAuthRequest, form: Mapping[str, str]) -> RawResponse:
-        """Show the login page, or return to the program."""
+        """Render the login page, or redirect back to the client."""
         auth, query = self._find().auth, _parameters(request.query)
         client, redirect = _account(auth, query.get("client_id", "")), query.get("redirect_uri", "")
-        # Until this is checked, a redirect could send users to any website.
+        # Redirecting before this check would make the endpoint an open redirector.
         if client is None or client.is_disabled or redirect not in client.redirects:
             raise _refused(
                 "invalid_request",
-                "the program that has sent you here is not registered with this URL; tell its "
-                "developers to compare client_id and redirect_uri with its account",
+                "the application that sent you here is not registered with this URL; ask its "
+                "developers to check client_id and redirect_uri against its account",
             )
 
         def back(**answer: str) -> RawResponse:
@@ -323,7 +323,7 @@ class AuthorizationServer:
         if form.get("answer") == "deny":
             return back(error="access_denied")
         if form and not (cookie and compare_digest(form.get("form", "").encode(), cookie.encode())):
-            fault, status = "This page was open for too long, or cookies are disabled.", 403
+            fault, status = "This page has expired, or cookies are disabled.", 403
         elif form:
             try:
                 name, password = form.get("username", ""), form.get("password", "")
@@ -331,7 +331,7 @@ class AuthorizationServer:
                     request, name, password, auth.accounts.authenticate, is_user=True
                 )
             except UnauthorizedError:
-                fault, status = "The name or the password is wrong.", 403
+                fault, status = "Incorrect name or password.", 403
             except OverloadedError:
                 fault, status = "Too many attempts. Try again in a minute.", 429
             else:
@@ -352,7 +352,7 @@ class AuthorizationServer:
             value=escape(value),
             name=escape(form.get("username", "")),
         )
-        # `Lax`: the browser also sends it when another website links to this page.
+        # `Lax` makes the browser send the cookie even when another website links to this page.
         cookie = f"{COOKIE}={value}; HttpOnly; Path=/; SameSite=Lax"
         if request.url.startswith("https:") or auth.issuer().startswith("https:"):
             cookie += "; Secure"
@@ -360,13 +360,14 @@ class AuthorizationServer:
 
 
 def _check_login(query: Mapping[str, str], client: Account, scopes: Iterable[str]) -> None:
-    """Raise a RejectedError if a program has asked for a login in a wrong way."""
+    """Raise `RejectedError` if the client's authorization request is invalid."""
     if query.get("response_type") != "code":
         raise _refused("unsupported_response_type", "response_type must be code")
     challenge = query.get("code_challenge", "")
     if query.get("code_challenge_method") != "S256" or not KEY.fullmatch(challenge):
         raise _refused(
-            "invalid_request", "a login needs PKCE: code_challenge, and code_challenge_method=S256"
+            "invalid_request",
+            "PKCE is required: send code_challenge and code_challenge_method=S256",
         )
     missing = sorted(set(scopes) - set(client.scopes))
     if missing:
@@ -381,7 +382,7 @@ def _page(title: str, content: str, status: int, cookie: str = "") -> RawRespons
     return RawResponse(status, PAGE_HEADERS | more, page.encode())
 
 
-# Requests and answers.
+# Parsing requests and building responses.
 
 
 def _account(auth: Any, name: str) -> Account | None:
@@ -392,7 +393,7 @@ def _account(auth: Any, name: str) -> Account | None:
 
 
 def _form(request: OAuthRequest) -> Mapping[str, str]:
-    """Return the form in the body of a request; empty if it has none."""
+    """Return the form fields of a POST request, or an empty mapping for other methods."""
     if request.method != "POST":
         return {}
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
@@ -402,7 +403,7 @@ def _form(request: OAuthRequest) -> Mapping[str, str]:
 
 
 def _parameters(text: str) -> dict[str, str]:
-    """Return parameters by name, without those that have no value (RFC 6749, §3.1)."""
+    """Parse URL-encoded parameters, omitting those without a value (RFC 6749, §3.1)."""
     try:
         pairs = parse_qsl(text, max_num_fields=PARAMETERS_MAX)
     except ValueError as error:
@@ -420,23 +421,23 @@ def _required(form: Mapping[str, str], name: str) -> str:
 
 
 def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, str]:
-    """Return the name and the secret of a program."""
+    """Return the client's ID and secret, from Basic authentication or from the form."""
     kind, _, value = request.headers.get("authorization", "").partition(" ")
     if kind.lower() != "basic":
         return _required(form, "client_id"), form.get("client_secret", "")
     try:
         name, _, secret = b64decode(value, validate=True).decode().partition(":")
     except ValueError as error:
-        raise _refused("invalid_client", "the header Authorization cannot be decoded") from error
-    # Many clients do not encode them. So a plus sign stays one.
+        raise _refused("invalid_client", "the Authorization header cannot be decoded") from error
+    # Many clients don't form-encode their credentials, so leave plus signs alone.
     name, secret = unquote(name), unquote(secret)
     if "client_secret" in form or form.get("client_id", name) != name:
-        raise _refused("invalid_request", "the request has two client ids or secrets; send one")
+        raise _refused("invalid_request", "the request has two client IDs or secrets; send one")
     return name, secret
 
 
 def _refused(code: str, why: str) -> RejectedError:
-    """Return an error with a code of OAuth."""
+    """Return an error that carries an OAuth error code."""
     return RejectedError(why, reason=code)
 
 
@@ -445,7 +446,7 @@ def _json(content: Any, status: int = 200, **headers: str) -> RawResponse:
 
 
 def _failure(error: Exception) -> RawResponse:
-    """Return an error as OAuth describes it."""
+    """Convert an exception to an OAuth error response."""
     headers, code, status = {}, "server_error", 500
     if isinstance(error, RejectedError):
         code, status = error.reason, 400

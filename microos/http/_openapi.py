@@ -145,7 +145,7 @@ def _success(binding: HttpBinding, result: Schema, meta: Schema) -> Schema:
     data = _array(result) if operation.is_stream else result
     responses = {"200": _response("The result.", JSON, _object(meta=meta, data=data))}
     if binding.method == "GET" and binding.version_reader():
-        responses["304"] = {"description": "The version is still that of `If-None-Match`."}
+        responses["304"] = {"description": "Not modified: `If-None-Match` is still current."}
     return responses
 
 
@@ -205,7 +205,7 @@ def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:
 
 
 def _moved(part: Any, prefix: str) -> Any:
-    """Return a part of a schema whose references lead to the components of the document."""
+    """Rewrite a schema's `$defs` references to point to the document's components."""
     if isinstance(part, list):
         return [_moved(item, prefix) for item in part]
     if not isinstance(part, dict):

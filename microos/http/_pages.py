@@ -73,7 +73,7 @@ class Console:
     def file(self, digest: str, name: str) -> RawResponse:
         """Return a static file, or 404 if it belongs to another version of the console."""
         if digest != self._digest or name not in self._files:
-            text = b"This file belongs to another version of microos. Load the page again.\n"
+            text = b"This file belongs to another version of microos. Reload the page.\n"
             return RawResponse(404, self._headers | {"Content-Type": "text/plain"}, text)
         return self._respond(name, self._files[name], "public, max-age=31536000, immutable")
 

@@ -1,10 +1,6 @@
-"""Let requests find services by name, and choose among their instances like calls.
+"""Service discovery and load balancing for requests.
 
-    session.mount("http://", RequestsAdapter(node))
-    session.get("http://billing/invoices")
-
-`_attempts.py` has the rules. Each request carries the trace. Requests to other hosts are sent as
-they are. The same for httpx: `_httpx.py`.
+`_attempts.py` implements the retry rules, and `_httpx.py` is the equivalent for httpx.
 """
 
 from __future__ import annotations
@@ -19,11 +15,23 @@ from microos.trace import headers
 
 
 class RequestsAdapter(BaseAdapter):
-    """A transport adapter for `requests.Session.mount`.
+    """A requests adapter that resolves service names and balances requests across instances.
+
+    Mount it on a `requests.Session`, and use a service name as the host, as in
+    `http://billing/invoices`. Such requests carry the current trace context, and idempotent ones
+    are retried on another instance. Requests to other hosts are sent unchanged.
 
     Args:
-        node: As the program got it from `open`.
-        inner: Sends the requests. Default: a new `requests.adapters.HTTPAdapter`.
+        node: The node, as returned by `open`.
+        inner: The adapter that sends the requests. Defaults to a new
+            `requests.adapters.HTTPAdapter`.
+
+    Example:
+        >>> import requests
+        >>> session = requests.Session()
+        >>> session.mount("http://", microos.http.RequestsAdapter(node))
+        >>> response = session.get("http://billing/invoices")  # doctest: +SKIP
+        >>> session.close()
     """
 
     def __init__(self, node: Any, inner: Any = None) -> None:
@@ -34,7 +42,15 @@ class RequestsAdapter(BaseAdapter):
     def send(  # type: ignore[override]
         self, request: Any, **options: Any
     ) -> Any:
-        """Send a request; return the answer. `requests` calls this."""
+        """Send a request and return its `requests.Response`. The session calls this.
+
+        Args:
+            request: The `requests.PreparedRequest` to send.
+            options: Options such as `timeout` and `verify`, which are passed to the inner adapter.
+
+        Raises:
+            UnavailableError: If the service has no usable instance.
+        """
         asked = urlsplit(request.url)
         host = asked.hostname or ""
         if not is_service(self._node, host, asked.port):

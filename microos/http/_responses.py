@@ -1,4 +1,4 @@
-"""The envelopes of the HTTP API's responses, and the status of each error.
+"""The HTTP API's response envelopes, and the mapping from errors to status codes.
 
     {"meta": {"coordinator": "a", "nodes": 3, "responded": 2, "missing": [...], ...}, "data": ...}
     {"error": {"kind": "rejected", "type": "ConflictError", "message": "...", "details": []}}
@@ -29,7 +29,7 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
-"""Every response of the API has these, so that no other website can embed it."""
+"""Security headers for every API response, which keep other websites from embedding it."""
 
 REQUEST_ERRORS = (errors.MicroosError, RuntimeError, ValueError)
 """`RuntimeError` means that no node is open, and `ValueError` that an argument is invalid."""
@@ -59,7 +59,7 @@ STATUSES = {
     "unknown_endpoint": 404,
     "unknown_service": 404,
 }
-"""The reasons that override the status of their class."""
+"""Error reasons that override the status code of their class."""
 
 
 class RawResponse(Struct):
@@ -92,7 +92,7 @@ class ResponseMeta(Struct):
     responded: int | UnsetType = UNSET
     missing: list[MissingNode] | UnsetType = UNSET
     replica: ReplicaPosition | UnsetType = UNSET
-    """The state of the coordinator's replica of the log, if it queried no other node."""
+    """The position of the coordinator's Raft log replica, if it queried no other node."""
 
 
 class InvalidField(Struct):
@@ -102,14 +102,14 @@ class InvalidField(Struct):
 
 class RequestFailure(Struct):
     kind: ErrorKind
-    """Whether the client can retry."""
+    """The error category, which determines whether the client can safely retry."""
     type: str
     message: str
     details: Sequence[InvalidField]
 
 
 def encode(content: Any) -> bytes:
-    """Return JSON, even if an application value has keys or types that JSON lacks."""
+    """Encode content as JSON, even if it has keys or types that JSON doesn't support."""
     try:
         return msgspec.json.encode(content)
     except TypeError:

@@ -1,4 +1,4 @@
-"""Serves the HTTP application of a node in a thread of its own."""
+"""Serves a node's HTTP application from a dedicated thread."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ from microos.errors import UnavailableError
 from microos.http._application import create_app
 
 STOP_TIMEOUT = 2
-"""Longest wait for requests in progress when the server stops [s]."""
+"""Seconds to wait for in-flight requests when the server stops."""
 
 REQUEST_TIMEOUT = 20.0
-"""From the beginning of a connection, or of a further request, to the end of the request [s]."""
+"""Seconds that a client has to send a complete request, counted from when it connects or starts
+the next request.
+"""
 
 DESCRIPTORS_PART = 4
-"""HTTP connections use at most this part of the file descriptors of the process: a quarter."""
+"""HTTP connections may use at most a quarter of the process's file descriptors."""
 
 
 class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
-    """An HTTP connection that cannot take file descriptors from the node.
+    """An HTTP connection with limits that keep clients from exhausting the node's file descriptors.
 
-    Uvicorn itself waits for a request forever, and accepts any number of connections.
+    On its own, uvicorn accepts any number of connections and waits forever for a request.
     """
 
     _timer: asyncio.TimerHandle | None = None
@@ -50,7 +52,7 @@ class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
         self._stop_timer()
 
     def _limit_wait(self) -> None:
-        """Let the timer run while the client has not sent a whole request."""
+        """Run the request timer for as long as the client's request is incomplete."""
         cycle = self.cycle
         if cycle is not None and not cycle.response_complete and not cycle.more_body:
             self._stop_timer()
@@ -64,13 +66,13 @@ class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
 
 
 class HttpServer:
-    """An HTTP server. It listens at once, and answers from `start` on.
+    """An HTTP server that binds its socket immediately and serves requests after `start`.
 
     Args:
-        address: Port 0 picks a free one.
+        address: The address to listen on. Port 0 picks a free port.
 
     Raises:
-        UnavailableError: The address cannot be used.
+        UnavailableError: If the address can't be bound.
     """
 
     def __init__(self, address: Address) -> None:
@@ -86,10 +88,10 @@ class HttpServer:
         self.address = Address(host, port)
 
     def start(self, node: Any) -> None:
-        """Begin to answer requests.
+        """Start serving requests.
 
         Args:
-            node: A node of `microos.blocking`.
+            node: The `microos.blocking` node to expose.
         """
         app = create_app(node)
         config = uvicorn.Config(
@@ -97,7 +99,7 @@ class HttpServer:
             http=HttpConnection,
             access_log=False,
             log_config=None,
-            proxy_headers=False,  # They would change the address of the client.
+            proxy_headers=False,  # They would let a client spoof its address.
             timeout_graceful_shutdown=STOP_TIMEOUT,
         )
         self._server = app.state.server = uvicorn.Server(config)
@@ -107,6 +109,6 @@ class HttpServer:
         self._thread.start()
 
     def stop(self) -> None:
-        """Finish the requests in progress, for at most `STOP_TIMEOUT`."""
+        """Stop the server, waiting up to `STOP_TIMEOUT` for in-flight requests."""
         self._server.should_exit = True
         self._thread.join()

@@ -1,13 +1,13 @@
-"""Test services with a real cluster.
+"""Helpers for testing your services against a real cluster.
 
-| | runs | for |
+| helper | runs | use it for |
 |---|---|---|
-| `cluster` | simulated machines, on virtual time | crashes, partitions and clocks, repeatably |
-| `nodes` | nodes of this process, on loopback | asyncio programs and programs with threads |
-| `processes` | `microos-node` processes on loopback | clients, and nodes that are really killed |
+| `cluster` | simulated machines on virtual time | reproducible crashes, partitions, clock skew |
+| `nodes` | in-process nodes on loopback | asyncio and threaded applications |
+| `processes` | `microos-node` processes on loopback | clients, and killing real processes |
 
-With pytest, the fixtures `microos_nodes` and `microos_processes` do the same and
-end with the test.
+The pytest fixtures `microos_nodes` and `microos_processes` wrap the last two, and clean up when the
+test ends.
 """
 
 from typing import TYPE_CHECKING

@@ -1,11 +1,11 @@
-"""Starts, queries and ends real `microos-node` processes on loopback.
+"""Starts, queries and stops real `microos-node` processes on loopback.
 
     with processes(3) as nodes:
         a, b, c = nodes.all
         a.kill()
         eventually(lambda: b.states()["a"] == "dead", "b sees a dead")
 
-Do not wait for a fixed time in a test. Poll a condition, with a generous timeout.
+Tests shouldn't sleep for a fixed time. Poll for a condition with a generous timeout instead.
 """
 
 from __future__ import annotations
@@ -31,25 +31,30 @@ from microos.errors import MicroosError
 PROGRAM = Path(sys.executable).with_name("microos-node")
 
 TIMEOUT = 30.0
-"""Timeout of a condition: about ten times what it takes on an idle machine [s]."""
+"""The default timeout in seconds, about ten times what conditions need on an idle machine."""
 
 POLL = 0.02
-"""Time between two checks of a condition [s]."""
+"""The poll interval, in seconds."""
 
 QUICK = {"MICROOS_RAFT__QUIET": "0.5"}
-"""Settings of all nodes: the seeds wait only briefly for an existing cluster."""
+"""The environment for all nodes, which shortens the seeds' wait for an existing cluster."""
 
 TAIL = 40
-"""Number of log lines shown when a test fails."""
+"""The number of log lines to show for each node when a test fails."""
 
 T = TypeVar("T")
 
 
 def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
-    """Wait until `condition()` is true and return its value. A `MicroosError` counts as false.
+    """Poll a condition until it is truthy, and return its value.
+
+    Args:
+        condition: A function without arguments. If it raises `MicroosError`, polling continues.
+        what: A description of the condition, for the failure message.
+        timeout: Seconds to keep polling. Defaults to 30.
 
     Raises:
-        AssertionError: The condition did not hold within `timeout` [s].
+        AssertionError: If the condition doesn't hold within `timeout`.
     """
     until = time.monotonic() + timeout
     while True:
@@ -67,11 +72,11 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
 
 
 _PORTS = random.SystemRandom().sample(range(15_000, 30_000), 15_000)
-"""Ports in random order. Each is used at most once per test process."""
+"""Candidate ports in random order. A test process uses each one at most once."""
 
 
 def free_port() -> int:
-    """Return a port free for UDP and TCP, outside the range that the system gives to clients."""
+    """Return a loopback port that is free for both UDP and TCP, outside the ephemeral range."""
     while True:
         port = _PORTS.pop()
         with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
@@ -84,7 +89,19 @@ def free_port() -> int:
 
 
 class Process:
-    """A `microos-node` that can be killed and started again."""
+    """A `microos-node` process that a test can query, kill and restart.
+
+    Don't instantiate this class; get it from `Processes`.
+
+    Example:
+        >>> with microos.testing.processes(1) as cluster:
+        ...     (a,) = cluster.all
+        ...     print(a.states())
+        ...     a.kill()
+        ...     print(a.is_running)
+        {'a': 'alive'}
+        False
+    """
 
     def __init__(
         self,
@@ -96,10 +113,10 @@ class Process:
         cluster: str,
     ) -> None:
         self.name = name
-        """The name of the node."""
+        """The node's name."""
         self._cluster = cluster
         self.address = f"127.0.0.1:{port}"
-        """`HOST:PORT` on which the node listens."""
+        """The `HOST:PORT` that the node listens on."""
         self.data = folder / name
         """The data directory."""
         self.log = folder / f"{name}.log"
@@ -111,17 +128,26 @@ class Process:
     def __repr__(self) -> str:
         return f"<Process {self.name} {self.address} {'running' if self.is_running else 'ended'}>"
 
-    # Start and end.
+    # Lifecycle.
 
     def start(self, *arguments: str) -> None:
-        """Start the node, with its existing data directory if it ran before."""
-        assert not self.is_running, f"{self.name} runs already"
+        """Start the process, reusing its data directory if it has run before.
+
+        Args:
+            arguments: Extra command-line arguments for this start only.
+        """
+        assert not self.is_running, f"{self.name} is already running"
         options = ["--name", self.name, "--bind", self.address, *self._arguments]
         with self.log.open("ab") as log:
             self._process = self.spawn([*options, "--data-dir", self.data, *arguments], log)
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
-        """Create the process for `start`. Override it to run your own application instead."""
+        """Launch and return the subprocess. Override this to run your own application instead.
+
+        Args:
+            options: The command-line arguments for the node.
+            log: The file to send standard output and standard error to.
+        """
         return subprocess.Popen(
             [PROGRAM, *options],
             env={**os.environ, **self._environment},
@@ -137,23 +163,30 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """The process id of the latest start."""
+        """The process ID from the most recent start."""
         assert self._process is not None
         return self._process.pid
 
     def kill(self) -> None:
-        """Send SIGKILL and wait for the end of the process."""
+        """Send SIGKILL and wait for the process to exit."""
         self._signal(signal.SIGKILL)
         self.wait()
 
     def terminate(self, timeout: float = TIMEOUT) -> int:
-        """Send SIGTERM and return the exit status, as `wait` does."""
+        """Send SIGTERM, wait for the process to exit, and return its exit status.
+
+        Args:
+            timeout: Seconds to wait. Defaults to 30.
+
+        Raises:
+            subprocess.TimeoutExpired: If the process is still running after `timeout`.
+        """
         self._signal(signal.SIGTERM)
         return self.wait(timeout)
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Suspend the process (SIGSTOP) while the block runs."""
+        """Return a context manager that suspends the process with SIGSTOP during its block."""
         self._signal(signal.SIGSTOP)
         try:
             yield
@@ -161,7 +194,14 @@ class Process:
             self._signal(signal.SIGCONT)
 
     def wait(self, timeout: float = TIMEOUT) -> int:
-        """Wait up to `timeout` seconds for the process to exit, and return its exit status."""
+        """Wait for the process to exit, and return its exit status.
+
+        Args:
+            timeout: Seconds to wait. Defaults to 30.
+
+        Raises:
+            subprocess.TimeoutExpired: If the process is still running after `timeout`.
+        """
         assert self._process is not None
         return self._process.wait(timeout)
 
@@ -174,52 +214,82 @@ class Process:
         assert self._process is not None
         self._process.send_signal(number)
 
-    # Requests.
+    # Admin operations.
 
     def _client(self, timeout: float = 5.0) -> ControlClient:
         """Return a control connection, which is a context manager."""
         return ControlClient(self.address, cluster=self._cluster, timeout=timeout)
 
     def ask(self, operation: str, /, *, timeout: float = 5.0, **arguments: Any) -> Any:
-        """Send one request over a new connection and return the answer."""
+        """Run an admin operation over a new control connection, and return its result.
+
+        Args:
+            operation: The operation's name, such as `config.get`.
+            timeout: Seconds to wait for the response. Defaults to 5.
+            arguments: The operation's arguments.
+
+        Raises:
+            MicroosError: If the node is unreachable or the operation fails.
+        """
         with self._client(timeout) as client:
             return client.call(operation, **arguments)
 
     @contextmanager
     def stream(self, operation: str, /, **arguments: Any) -> Iterator[Iterator[Any]]:
-        """Run a streaming admin operation, such as `kv.scan`, until the block ends."""
+        """Return a context manager that runs a streaming admin operation and iterates over it.
+
+        Args:
+            operation: The operation's name, such as `kv.scan`.
+            arguments: The operation's arguments.
+        """
         with self._client() as client, client.stream(operation, **arguments) as items:
             yield items
 
     def status(self) -> dict[str, Any]:
-        """Return what `microos status --json` prints."""
+        """Return the node's status, as printed by `microos status --json`."""
         found: dict[str, Any] = self.ask("status")
         return found
 
     def states(self) -> dict[str, str]:
-        """Return the state of every member, by name, as this node sees it."""
+        """Return each member's state as seen by this node, keyed by member name."""
         return {member["name"]: member["state"] for member in self.ask("members")}
 
     def services(self) -> list[str]:
-        """Return the names of the services that this node knows."""
+        """Return the names of the services that this node has discovered."""
         return [found["service"] for found in self.ask("services")]
 
     def ring(self) -> dict[str, Any]:
-        """Return what `microos ring --json` prints."""
+        """Return the ring's status, as printed by `microos ring --json`."""
         found: dict[str, Any] = self.ask("ring")
         return found
 
     def set(
         self, path: str, value: object, *, if_version: int | None = None, timeout: float = 5.0
     ) -> int:
-        """Set a config value; return the document's version."""
+        """Set a config value, and return the document's new version.
+
+        Args:
+            path: The document name, optionally followed by a dotted path within it.
+            value: The new value.
+            if_version: Only write if the document has this version. By default, always write.
+            timeout: Seconds to wait for the response. Defaults to 5.
+
+        Raises:
+            ConflictError: If `if_version` doesn't match.
+        """
         answer = self.ask(
             "config.set", path=path, value=value, if_version=if_version, timeout=timeout
         )
         return int(answer["version"])
 
     def read(self, path: str, *, latest: bool = True, timeout: float = 5.0) -> dict[str, Any]:
-        """Return a config value with its version; `latest` makes the read linearizable."""
+        """Return a config value and its version, as printed by `microos config get --json`.
+
+        Args:
+            path: The document name, optionally followed by a dotted path within it.
+            latest: Whether the read is linearizable. Defaults to true.
+            timeout: Seconds to wait for the response. Defaults to 5.
+        """
         found: dict[str, Any] = self.ask("config.get", path=path, latest=latest, timeout=timeout)
         return found
 
@@ -229,15 +299,30 @@ class Process:
 
 
 class Processes:
-    """The nodes of one cluster. Leaving the `with` block kills them."""
+    """A cluster of `microos-node` processes.
+
+    Use it as a context manager. On exit it kills the processes and, if the block raised an
+    exception, prints the end of their logs. `processes` is a shortcut that also starts them.
+
+    Args:
+        folder: An existing directory for the data directories and log files.
+        environment: Extra environment variables for every process.
+
+    Example:
+        >>> from pathlib import Path
+        >>> with microos.testing.Processes(Path.cwd()) as cluster:
+        ...     (a,) = cluster.form(1)
+        ...     print(cluster.leader().name)
+        a
+    """
 
     _kind: ClassVar[type[Process]] = Process
     cluster: ClassVar[str] = "local"
-    """The label of the cluster."""
+    """The cluster name."""
 
     def __init__(self, folder: Path, **environment: str) -> None:
         self.folder = folder
-        """Holds the data directories and log files."""
+        """The directory that holds the data directories and log files."""
         self._environment = {**QUICK, **environment}
         self._nodes: dict[str, Process] = {}
 
@@ -246,7 +331,7 @@ class Processes:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if kind is not None:
-            print(self.tails())  # pytest shows the output of a failed test.
+            print(self.tails())  # pytest shows captured output when a test fails.
         for node in self._nodes.values():
             node.end()
 
@@ -262,30 +347,38 @@ class Processes:
 
     @property
     def seeds(self) -> tuple[str, ...]:
-        """Addresses by which other nodes and clients join."""
+        """The addresses through which other nodes and clients can join."""
         return tuple(node.address for node in self.all)
 
     def make(
         self, count: int, *more: str, seeds: int = 5, services: bool = False
     ) -> tuple[Process, ...]:
-        """Create `count` nodes `a`, `b`, ... without starting them.
+        """Create nodes named `a`, `b` and so on without starting them, and return all nodes.
 
         Args:
-            more: Command-line options of all nodes.
-            seeds: The first nodes, this many, are the seeds. Others get a vote only after the
-                cluster has been stable for 10 s.
-            services: Every node announces a service `from-<name>`.
+            count: The number of nodes, at most 26.
+            more: Extra command-line options for every node.
+            seeds: How many of the first nodes are seeds. The others can only become voters after
+                the cluster has been stable for 10 seconds. Defaults to 5.
+            services: If true, each node announces a service named `from-<name>`. Defaults to false.
         """
         ports = [free_port() for _ in range(count)]
         join = ",".join(f"127.0.0.1:{port}" for port in ports[:seeds])
-        assert count <= len(ascii_lowercase), f"at most {len(ascii_lowercase)} nodes; found {count}"
+        assert count <= len(ascii_lowercase), f"at most {len(ascii_lowercase)} nodes, got {count}"
         for name, port in zip(ascii_lowercase, ports, strict=False):
             service = ("--service", f"from-{name}=1.0") if services else ()
             self.add(name, port, join, *more, *service)
         return self.all
 
     def add(self, name: str, port: int, join: str, *more: str) -> Process:
-        """Create another node without starting it."""
+        """Create and return one more node, without starting it.
+
+        Args:
+            name: The node's name.
+            port: The loopback port to listen on, for example from `free_port`.
+            join: The seed addresses, separated by commas.
+            more: Extra command-line options.
+        """
         arguments = ["--cluster", self.cluster, "--join", join, *more]
         node = self._kind(name, port, self.folder, arguments, self._environment, self.cluster)
         self._nodes[name] = node
@@ -294,14 +387,32 @@ class Processes:
     def form(
         self, count: int, *more: str, seeds: int = 5, services: bool = False
     ) -> tuple[Process, ...]:
-        """Start `count` nodes and wait until they form a cluster. Takes the arguments of `make`."""
+        """Create and start nodes, wait until they form a cluster, and return all nodes.
+
+        Args:
+            count: The number of nodes, at most 26.
+            more: Extra command-line options for every node.
+            seeds: How many of the first nodes are seeds. Defaults to 5.
+            services: If true, each node announces a service named `from-<name>`. Defaults to false.
+
+        Raises:
+            AssertionError: If the cluster doesn't form in time.
+        """
         for node in self.make(count, *more, seeds=seeds, services=services):
             node.start()
         self.wait_until_formed()
         return self.all
 
     def wait_until_formed(self, voters: int | None = None) -> None:
-        """Wait until all running nodes are ready and agree on members, voters and leader."""
+        """Wait until all running nodes are ready and agree on the members, voters and leader.
+
+        Args:
+            voters: The number of voters to expect. Defaults to 1, 3 or 5, whichever is the largest
+                that the running nodes can provide.
+
+        Raises:
+            AssertionError: If the cluster doesn't form in time.
+        """
         running = self.running
         names = sorted(node.name for node in running)
         wanted = voters if voters is not None else {1: 1, 2: 1, 3: 3, 4: 3}.get(len(names), 5)
@@ -336,7 +447,7 @@ class Processes:
         return tuple(node for node in self.running if node is not leader)
 
     def tails(self) -> str:
-        """Return the last lines of all logs."""
+        """Return the last 40 lines of each node's log."""
         return "\n".join(
             f"--- {node.log} ({'running' if node.is_running else 'ended'})\n"
             + "\n".join(node.log_text().splitlines()[-TAIL:])
@@ -346,10 +457,14 @@ class Processes:
 
 @contextmanager
 def processes(size: int, *options: str) -> Iterator[Processes]:
-    """Run `microos-node` processes on loopback that form a cluster while the block runs.
+    """Return a context manager that runs a cluster of `microos-node` processes on loopback.
+
+    Entering it waits until the cluster has formed and returns its `Processes`. On exit, the
+    processes are killed and their data is deleted.
 
     Args:
-        options: Command-line options of all nodes.
+        size: The number of nodes, at most 26.
+        options: Extra command-line options for every node.
     """
     with TemporaryDirectory(prefix="microos-") as folder, Processes(Path(folder)) as nodes:
         nodes.form(size, *options)

@@ -1,4 +1,4 @@
-"""Runs several nodes in the process of a test, on loopback."""
+"""Runs several nodes inside the test process, connected over loopback."""
 
 from __future__ import annotations
 
@@ -14,20 +14,26 @@ from microos.testing._daemons import TIMEOUT, eventually
 
 
 class nodes:
-    """Run several nodes while a block runs, each in a thread of its own.
+    """A context manager that runs a cluster inside this process, with one thread per node.
 
-        with nodes(3, shop) as (a, b, c):
-            assert a.call(price, "book", node=b.name) == 12
-
-        async with nodes(3, shop) as (a, b, c):
-            assert await a.call(price, "book", node=b.name) == 12
-
-    `with` returns nodes of `microos.blocking`, `async with` those of `microos.aio`. The nodes are
-    named n0, n1, and so on. Durable buckets work on them without a data directory.
+    `with` returns a list of `microos.blocking` nodes, and `async with` a list of `microos.aio`
+    nodes, once all are ready and see each other. The nodes are named `n0`, `n1` and so on. They
+    support durable buckets even though they have no data directory.
 
     Args:
-        services: Offered by every node.
-        settings: Of all nodes, except for names and addresses. Default: `Settings.local()`.
+        size: The number of nodes.
+        services: The services that every node hosts.
+        settings: The settings for every node, apart from its name and address. Defaults to
+            `Settings.local()`.
+
+    Example:
+        >>> shop = microos.Service("shop")
+        >>> @shop.rpc
+        ... async def price(item: str) -> int:
+        ...     return 12
+        >>> async with microos.testing.nodes(2, shop) as (a, b):
+        ...     print(await a.call(price, "book"))
+        12
     """
 
     def __init__(self, size: int, *services: Service, settings: Settings | None = None) -> None:
@@ -39,14 +45,14 @@ class nodes:
         self._blocks: list[Any] = []
 
     def _next_block(self, bridge: Any, nodes: Sequence[Any]) -> Any:
-        """Return the block of the next node, which joins the first one."""
+        """Return the context manager for the next node, which joins the first one."""
         seeds = [nodes[0].address] if nodes else []
         block = bridge.open(*self._services, seeds=seeds, settings=self._settings[len(nodes)])
         self._blocks.append(block)
         return block
 
     def _begin_to_end(self) -> None:
-        """Let all nodes leave together, which takes less time than one after the other."""
+        """Start shutting down all nodes concurrently, which is faster than one at a time."""
         for block in self._blocks:
             block._begin_exit()
 
@@ -69,7 +75,7 @@ class nodes:
 
     def __exit__(self, *exception: object) -> None:
         self._begin_to_end()
-        with ExitStack() as stack:  # It ends all of them, even if one raises.
+        with ExitStack() as stack:  # This closes every node, even if one of them raises.
             for block in self._blocks:
                 stack.push(block)
 

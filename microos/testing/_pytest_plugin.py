@@ -1,4 +1,4 @@
-"""Fixtures for programs that use microos. pytest loads them by itself.
+"""pytest fixtures for applications that use microos. pytest loads this plugin automatically.
 
 def test_price(microos_nodes):
     a, b = microos_nodes(2, shop)
@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-# The rest is imported in the fixtures, because pytest loads this module in every project.
+# pytest loads this module in every project, so the fixtures import everything else lazily.
 
 
 @pytest.fixture
 def microos_nodes() -> Iterator[Callable[..., Any]]:
-    """Return a function that starts nodes in this process, as `microos.testing.nodes`."""
+    """Provide a function that starts in-process nodes, like `microos.testing.nodes`."""
     from microos.testing import nodes
 
     with ExitStack() as stack:
@@ -27,7 +27,7 @@ def microos_nodes() -> Iterator[Callable[..., Any]]:
 
 @pytest.fixture
 def microos_processes() -> Iterator[Callable[..., Any]]:
-    """Return a function that starts node processes, as `microos.testing.processes`."""
+    """Provide a function that starts node processes, like `microos.testing.processes`."""
     from microos.testing import processes
 
     with ExitStack() as stack:

@@ -19,24 +19,31 @@ def cluster(
     settings: Settings | None = None,
     timeout: float = SCENARIO_TIMEOUT,
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Run a test function on a simulated cluster, whose nodes offer the services.
+    """Return a decorator that runs an async test function against a simulated cluster.
 
-        @cluster(3, shop, seed=7)
-        async def test_orders_survive_a_crash(nodes: Cluster) -> None:
-            nodes.crash(1)
-            assert await nodes[0].call(place, "book") == 1
+    The function is called with a `Cluster` once all nodes are ready. Any further parameters, such
+    as pytest fixtures, are passed through. The decorated function is synchronous, so it needs no
+    async test plugin.
 
-    The function begins once the nodes are ready. Time is virtual, also that of `trio.sleep`: a
-    minute of three nodes takes about a second. The same seed gives the same run, with all delays.
-    Further parameters of the function, such as pytest fixtures, are passed on.
+    Time is virtual, including for `trio.sleep`: simulating three nodes for a minute takes about a
+    second. Runs are deterministic, so the same seed reproduces every delay.
 
     Args:
-        size: Number of nodes.
-        settings: Of all nodes. Default: `Settings.local()`.
-        timeout: The test fails after this virtual time [s].
+        size: The number of nodes.
+        services: The services that every node hosts.
+        seed: The random seed that determines the run. Defaults to 0.
+        settings: The settings for every node. Defaults to `Settings.local()`.
+        timeout: Seconds of virtual time after which the test fails. Defaults to 600.
 
     Raises:
-        TypeError: A service has `def` functions. They run in threads, which have no virtual time.
+        TypeError: If a service has `def` functions, because they would run in threads, outside of
+            virtual time.
+
+    Example:
+        >>> @microos.testing.cluster(3, seed=7)
+        ... async def test_config_is_replicated(nodes):
+        ...     await nodes[0].config.set("limits", {"per_minute": 100})
+        >>> test_config_is_replicated()
     """
     for service in services:
         if service._uses_threads:
@@ -66,7 +73,7 @@ def cluster(
 
         signature = inspect.signature(test)
         others = list(signature.parameters.values())[1:]
-        # pytest passes a fixture for each parameter that it sees.
+        # Hide the first parameter, or pytest would look for a fixture with its name.
         run.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
         return run
 

@@ -1,16 +1,16 @@
-"""Virtual time: the clock that drives trio, and the drifting clock of each simulated node.
+"""Virtual time: the clock that drives trio, and each simulated machine's drifting clock.
 
-`SimulationClock` advances the world. Trio calls `deadline_to_sleep_time` only when no task is
-runnable. At that moment the clock runs all events of the earliest instant. These events
-reschedule tasks, and trio continues. This needs no task per packet (measured: 7.5 µs per
-packet against 32 µs with a task).
+`SimulationClock` advances the simulation. Trio only calls `deadline_to_sleep_time` when no task is
+runnable, so that is where the clock runs all events of the earliest instant. Those events
+reschedule tasks, and trio continues. This avoids a task per packet, which was measured at 32 µs per
+packet instead of 7.5 µs.
 
-The clock of a machine is a linear function of world time, in integer nanoseconds:
+A machine's clock is a linear function of simulated time, in integer nanoseconds:
 
     local = offset + time * (10**6 + ppm) // 10**6
 
-A timer for the deadline d fires at the first nanosecond t with now_at(t) >= d. So a core is
-never woken before its deadline.
+A timer with deadline d fires at the first nanosecond t for which now_at(t) >= d, so a core is never
+woken early.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from microos.testing._sim.simulation import SECOND, TIME_MAX, Simulation, Simula
 
 MILLION = 1_000_000
 WALL_BASE = 1_700_000_000
-"""Wall-clock time at world time 0 [s since 1970]."""
+"""The Unix time at which every simulation starts."""
 
 Gate = Callable[[Callable[[], object]], None]
 
 
 class SimulationClock(trio.abc.Clock):
-    """Trio's clock: shows world time and advances it by running the world's events."""
+    """A trio clock that reports simulated time, and advances it by running scheduled events."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self.scope = trio.CancelScope()
-        """Entered by the main task; cancelled when the world fails."""
+        """The main task's cancel scope, which is cancelled when the run fails."""
         self.describe_blocked: Callable[[], str] = str
-        """Names the waiting tasks, for the report of a deadlock."""
+        """Returns the names of the blocked tasks, for deadlock reports."""
         self.main_ended = False
-        """The main task has ended. World time no longer advances while trio shuts down."""
+        """Whether the main task has exited. Simulated time stands still while trio shuts down."""
         self.asked = 0
-        """How often trio found no runnable task."""
+        """The number of times that trio has found no runnable task."""
 
     def start_clock(self) -> None:
         pass
@@ -53,11 +53,10 @@ class SimulationClock(trio.abc.Clock):
         return self._sim.now / 1e9
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Advance to the earliest event or deadline and return 0.
+        """Advance to the earliest event or deadline, and return 0.
 
-        An exception raised here crashes trio, so an exception of an event becomes a failure
-        of the world. Only tasks that ignore the cancellation of a failed world for 10 s end
-        the run by an exception.
+        Raising here would crash trio, so an exception from an event fails the run instead. This
+        only raises if tasks are still ignoring cancellation 10 seconds after the run failed.
         """
         self.asked += 1
         if self.main_ended:
@@ -65,7 +64,7 @@ class SimulationClock(trio.abc.Clock):
         sim = self._sim
         if sim.failure is not None and sim.now > sim.failure.at_ns + 10 * SECOND:
             raise RuntimeError(
-                f"tasks still run 10 s after the world failed: {self.describe_blocked()}"
+                f"tasks are still running 10 s after the run failed: {self.describe_blocked()}"
             )
         try:
             self._step(deadline)
@@ -92,11 +91,11 @@ class SimulationClock(trio.abc.Clock):
 
 
 class MachineClock:
-    """The clock of one machine, a linear function of world time. Restarts do not change it.
+    """One machine's clock, a linear function of simulated time that is unaffected by restarts.
 
     Args:
-        offset: The monotonic clock at world time 0 [ns].
-        ppm: Drift in parts per million; positive runs fast. Range ±200_000.
+        offset: The monotonic clock's reading at the start of the simulation, in nanoseconds.
+        ppm: The drift in parts per million, within ±200,000. A positive value runs fast.
     """
 
     def __init__(self, sim: Simulation, *, offset: int = 0, ppm: int = 0) -> None:
@@ -104,12 +103,12 @@ class MachineClock:
         assert 0 <= offset < TIME_MAX // 2
         self.sim = sim
         self.wall_offset = 0
-        """Sum of all jumps of the wall clock [ns]."""
+        """The sum of all wall clock jumps, in nanoseconds."""
         self._offset = offset
         self._ratio = MILLION + ppm
 
     def local(self, time: int) -> int:
-        """Return the machine's monotonic clock at world time `time` [ns]."""
+        """Convert simulated time to this machine's monotonic time, both in nanoseconds."""
         return self._offset + time * self._ratio // MILLION
 
     def now_at(self, time: int) -> float:
@@ -122,7 +121,7 @@ class MachineClock:
         return (WALL_BASE * SECOND + self.local(self.sim.now) + self.wall_offset) / 1e9
 
     def when(self, at: float) -> int:
-        """Return the first world time at which `now()` is at least `at` [ns]."""
+        """Return the first simulated nanosecond at which `now()` is at least `at`."""
         if self.now_at(0) >= at:
             return 0
         time = (instant(at) - self._offset) * MILLION // self._ratio

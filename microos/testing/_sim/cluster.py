@@ -1,10 +1,8 @@
-"""Runs a written scenario against a cluster of real nodes on virtual time.
+"""Runs a scripted scenario against a cluster of real nodes on virtual time.
 
-    Cluster(5, seed=7)._run(scenario)
-
-starts the nodes and awaits `scenario(cluster)`. It fails if the scenario or a node raises. Only the
-clock, the random numbers, the sockets and the files are simulated. `cluster[0]` is the same `Node`
-that an application gets from `microos.open`.
+`Cluster(5, seed=7)._run(scenario)` starts the nodes and awaits `scenario(cluster)`, failing if the
+scenario or any node raises. Only the clock, randomness, sockets and files are simulated:
+`cluster[0]` is the same `Node` that an application gets from `microos.open`.
 """
 
 from __future__ import annotations
@@ -32,21 +30,21 @@ from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 
 DISTANCE = 40 * MILLISECOND
-"""Added to the latency between regions, in each direction [ns]."""
+"""The extra one-way latency between regions, in nanoseconds."""
 
 POLL_INTERVAL = 0.005
-"""Seconds between two checks of a condition."""
+"""The poll interval for conditions, in seconds."""
 
 SCENARIO_TIMEOUT = 600.0
-"""A scenario fails if it runs longer than this [s of world time]."""
+"""Seconds of virtual time after which a scenario fails."""
 
 
 class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
 
     Args:
-        sealed: Streams use TLS. OpenSSL's random numbers change their bytes in every run, but not
-            their sizes. So the trace records sizes only, and the world can still be replayed.
+        sealed: Whether streams use TLS. OpenSSL's randomness changes their bytes in every run, but
+            not their sizes, so the trace only records sizes and the run stays reproducible.
     """
 
     def __init__(
@@ -55,7 +53,7 @@ class ObservableNetwork(SimulatedNetwork):
         super().__init__(sim, fault_profile)
         self._sealed = sealed
         self.taps: dict[str, Callable[[str, str, str, bytes], None]] = {}
-        """Called with the kind, the sender, the receiver and the data of each delivered packet."""
+        """Callbacks that receive the kind, sender, receiver and data of each delivered packet."""
 
     def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
         hidden = self._sealed and kind == "segment"
@@ -65,20 +63,20 @@ class ObservableNetwork(SimulatedNetwork):
 
 
 class ClusterMachine(NodeMachine):
-    """A machine of a `Cluster`."""
+    """One of a `Cluster`'s machines."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         line = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
         super().__init__(cluster._sim, number, line)
         self.cluster = cluster
         self.sync_ns = cluster._sync_ns
-        """Mean duration of an fsync [ns]."""
+        """The mean fsync latency, in nanoseconds."""
         self.opened = trio.Event()
         self.stop = trio.Event()
         self.program: MakeAdapter = in_own_loop
-        """How this machine runs event handlers and leader tasks, from its next start on."""
+        """How this machine runs event handlers and leader tasks, as of its next start."""
         self.changes: dict[str, Any] = {}
-        """Settings that differ on this machine, from its next start on."""
+        """This machine's setting overrides, which take effect at its next start."""
 
     def sync_time(self) -> int:
         return self.sync_ns // 4 + exponential(self.chance.getrandbits(64), self.sync_ns)
@@ -88,7 +86,7 @@ class ClusterMachine(NodeMachine):
             "name": self.name,
             "bind": f"{self.ip}:{PORT}",
             "seeds": self.cluster._seeds,
-            # Any path selects the simulated disk. With None the node keeps its data in memory.
+            # Any path selects the simulated disk, whereas None would keep the data in memory.
             "data_dir": Path(self.name),
         }
         settings = self.cluster.settings
@@ -118,9 +116,22 @@ class ClusterMachine(NodeMachine):
 
 
 class Cluster:
-    """A simulated cluster, with methods that start, stop and disturb its nodes.
+    """A simulated cluster, with methods that start and stop nodes and inject faults.
 
-    A test receives it from the `cluster` decorator. `nodes[0]` is the node on the first machine.
+    Tests normally receive one from the `cluster` decorator. Machines are numbered from 0, and
+    indexing the cluster returns a machine's `Node`. All durations are in virtual time.
+
+    Cancelling a method that waits has no side effects, but cancelling `stop` or `leave` can leave
+    the node partly shut down.
+
+    Example:
+        >>> @microos.testing.cluster(3, seed=7)
+        ... async def test_failover(nodes):
+        ...     old = nodes.leader()
+        ...     nodes.crash(old)
+        ...     await nodes.sleep(30)
+        ...     assert nodes.leader() != old
+        >>> test_failover()
     """
 
     def __init__(
@@ -138,20 +149,24 @@ class Cluster:
         platform_events: bool = False,
         zones: Sequence[str] = (),
     ) -> None:
-        """Create the machines.
+        """Create the machines, without starting them.
 
         Args:
-            nodes: Number of machines.
-            seed: Determines the whole run.
-            settings: Settings of every node except name and addresses. Default: `Settings.local()`.
-            seeds: The first machines, this many, are the seed nodes.
-            weather: Latency, loss and corruption of the network.
-            sync_ns: Mean duration of an fsync [ns].
-            first: Number of machines that start at once; default all. `start` starts the others.
-            services: Return the services of a machine, by its number. Called at each start.
-            middleware: Middleware of every node.
-            platform_events: Whether the nodes publish events such as `microos.member.died`.
-            zones: The zone of each machine. Its regions are `DISTANCE` apart.
+            nodes: The number of machines.
+            seed: The random seed that determines the run. Defaults to 0.
+            settings: The settings for every node, apart from its name and addresses. Defaults to
+                `Settings.local()`.
+            seeds: How many of the first machines are seed nodes. Defaults to 3.
+            fault_profile: The network's latency, loss and corruption. By default, latency is about
+                a millisecond and nothing is lost.
+            sync_ns: The mean fsync latency in nanoseconds. Defaults to one millisecond.
+            first: How many machines start immediately; use `start` for the rest. Defaults to all.
+            services: A function that returns the services for a machine number. It is called at
+                each start. By default, nodes host no services.
+            middleware: The call middleware for every node. Empty by default.
+            platform_events: Whether nodes publish events such as `microos.member.died`. Defaults to
+                false.
+            zones: Each machine's zone. Different regions are 40 ms apart. Empty by default.
         """
         self._sim = Simulation(seed)
         settings = settings or Settings.local()
@@ -180,11 +195,11 @@ class Cluster:
     def _run(
         self, scenario: Callable[[Cluster], Awaitable[None]], within: float = SCENARIO_TIMEOUT
     ) -> None:
-        """Start the nodes and run the scenario to its end.
+        """Start the nodes and run the scenario to completion.
 
         Raises:
-            AssertionError: A node failed, or the scenario took longer than `within`
-                [s of world time].
+            AssertionError: If a node fails, or the scenario takes longer than `within` seconds of
+                virtual time.
         """
         self._sim.at(int(within * SECOND), lambda: self._too_long(within))
         simulate(self._sim, lambda: self._main(scenario))
@@ -194,7 +209,7 @@ class Cluster:
             raise AssertionError(f"seed {self._sim.seed}: {self._sim.failure}")
 
     def _record(self, number: int, boot: int, source: str, what: object) -> None:
-        """Receive an observation of a node. The checkers of microos's own tests override this."""
+        """Receive a node's diagnostic event. The checkers in microos's own tests override this."""
 
     def _too_long(self, within: float) -> None:
         self._sim.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
@@ -223,21 +238,29 @@ class Cluster:
 
     @property
     def nodes(self) -> list[Node]:
-        """All running nodes, by machine number."""
+        """The running nodes, in order of machine number."""
         return [m.node for m in self._machines if m.running and m.node is not None]
 
     @property
     def now(self) -> float:
-        """World time [s]."""
+        """Seconds of virtual time since the simulation started."""
         return self._sim.now / SECOND
 
     def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run a task beside the scenario."""
+        """Start a background task, which is cancelled when the test function returns.
+
+        Args:
+            task: An async function that takes no arguments.
+        """
         assert self._nursery is not None
         self._nursery.start_soon(task)
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep in world time [s]."""
+        """Sleep in virtual time.
+
+        Args:
+            seconds: How long to sleep.
+        """
         lot = trio.lowlevel.ParkingLot()
         timer = self._sim.at(self._sim.now + int(seconds * SECOND), lot.unpark_all)
         try:
@@ -248,10 +271,15 @@ class Cluster:
     async def wait_until(
         self, condition: Callable[[], bool], within: float, what: str = "the condition"
     ) -> float:
-        """Wait until `condition()` is true and return how long that took, to within a tick [s].
+        """Poll a condition every 5 ms until it is true, and return the seconds that it took.
+
+        Args:
+            condition: A function that takes no arguments.
+            within: Seconds to keep polling.
+            what: A description for the failure message. Defaults to "the condition".
 
         Raises:
-            AssertionError: The condition did not hold within `within` [s].
+            AssertionError: If the condition doesn't hold in time.
         """
         begun = self.now
         while not condition():
@@ -261,11 +289,17 @@ class Cluster:
         return self.now - begun
 
     async def ready(self, within: float = 30.0) -> None:
-        """Wait until every running node is ready, has a leader and sees all others alive."""
-        await self.wait_until(self._is_whole, within, "the cluster was whole")
+        """Wait until every running node is ready, has a leader and sees all the others as alive.
+
+        Args:
+            within: Seconds to wait. Defaults to 30.
+
+        Raises:
+            AssertionError: If the cluster doesn't converge in time.
+        """
+        await self.wait_until(self._is_whole, within, "cluster readiness")
 
     def _is_whole(self) -> bool:
-        """Return whether every running node is ready, has a leader and sees all others alive."""
         running = [m for m in self._machines if m.running]
         return all(
             m.node is not None
@@ -285,7 +319,7 @@ class Cluster:
         """Return the machine number of the Raft leader.
 
         Raises:
-            AssertionError: No running node is leader.
+            AssertionError: If no running node is the leader.
         """
         leaders = [
             m.number
@@ -298,11 +332,14 @@ class Cluster:
     # Faults.
 
     def crash(self, number: int, *, silent: bool = False, power: bool = True) -> None:
-        """Kill a process.
+        """Kill a node's process.
 
         Args:
-            silent: The machine fails, so peers see neither a reset nor a refusal.
-            power: The machine loses power, so writes without fsync are lost or torn.
+            number: The machine number.
+            silent: If true, the whole machine goes down, so peers' connections time out instead of
+                being reset or refused. Defaults to false.
+            power: If true (the default), the machine loses power, so writes that weren't synced are
+                lost or torn.
         """
         machine = self._machines[number]
         assert machine.process is not None
@@ -313,7 +350,12 @@ class Cluster:
             machine.platter.kill()
 
     def start(self, number: int, **changes: Any) -> None:
-        """Start the node of a machine, with changed settings if any are given."""
+        """Start the node on a machine that isn't running.
+
+        Args:
+            number: The machine number.
+            changes: Settings to override on this machine, for this start and later ones.
+        """
         machine = self._machines[number]
         assert not machine.running
         machine.changes.update(changes)
@@ -322,7 +364,12 @@ class Cluster:
         self._boot(machine)
 
     def restart(self, number: int, *, disk: bool = True) -> None:
-        """Start a process again, with its old disk or an empty one."""
+        """Start a node again after it has crashed or stopped.
+
+        Args:
+            number: The machine number.
+            disk: Whether to keep the machine's disk (the default) or start with an empty one.
+        """
         machine = self._machines[number]
         assert not machine.running
         if not (disk and machine.settings().data_dir):
@@ -330,11 +377,19 @@ class Cluster:
         self.start(number)
 
     async def leave(self, number: int) -> None:
-        """Let a node leave the cluster for good, and end its process."""
+        """Make a node leave the cluster permanently, and wait for its process to exit.
+
+        Args:
+            number: The machine number.
+        """
         await self._end(number, self[number].leave)
 
     async def stop(self, number: int) -> None:
-        """Stop a node cleanly, as SIGTERM does, and end its process."""
+        """Stop a node gracefully, as SIGTERM does, and wait for its process to exit.
+
+        Args:
+            number: The machine number.
+        """
         await self._end(number, self[number]._kernel.shutdown.stop)
 
     async def _end(self, number: int, way: Callable[[], Awaitable[None]]) -> None:
@@ -345,38 +400,48 @@ class Cluster:
         await self.wait_until(lambda: not machine.running, 10.0, "the process ended")
 
     def partition(self, *groups: Sequence[int]) -> None:
-        """Cut all links between the groups.
+        """Partition the network by cutting all links between the groups, until `heal` is called.
+
+        Args:
+            groups: Sequences of machine numbers. Machines that are in no group stay connected.
 
         Raises:
-            ValueError: There is no node with such a number.
+            ValueError: If a machine number is out of range.
         """
         for number in chain(*groups):
             if number not in range(len(self._machines)):
                 raise ValueError(
-                    f"partition: expected numbers of nodes below {len(self._machines)}, "
-                    f"found {number!r}"
+                    f"partition: expected machine numbers below {len(self._machines)}, "
+                    f"got {number!r}"
                 )
         for group, other in permutations(groups, 2):
             for a, b in product(group, other):
                 self._rules.cut(f"n{a}", f"n{b}")
 
     def break_link(self, a: int, b: int, how: Breakage = "drop") -> None:
-        """Break the link between two nodes, until `heal`.
+        """Break the link between two nodes, until `heal` is called.
 
         Args:
-            how: `drop` silently discards all packets, `outbound` only those from `a` to `b`, and
-                `inbound` only those from `b` to `a`. `reset` also resets the connection and refuses
-                new ones, as a rejecting firewall does.
+            a: The first machine's number.
+            b: The second machine's number.
+            how: `drop` (the default) silently discards all packets, `outbound` only those from `a`
+                to `b`, and `inbound` only those from `b` to `a`. `reset` also resets the connection
+                and refuses new ones, like a firewall with a reject rule.
         """
         self._rules.break_link(self._hub, f"n{a}", f"n{b}", how)
 
     def heal(self) -> None:
-        """Restore all cut links."""
+        """Undo all partitions and broken links."""
         self._hub.rejected.clear()
         self._rules.calm(self._rules.fault_profile)
 
     def set_fault_profile(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
-        """Set the packet loss (0 to 1) and the mean one-way latency [s] of every link."""
+        """Set the packet loss and latency of every link.
+
+        Args:
+            loss: The probability that a packet is lost, from 0 (the default) to 1.
+            latency: The mean one-way latency in seconds. Defaults to 0.001.
+        """
         self._rules.fault_profile = FaultProfile(
             loss_ppm=int(loss * 1_000_000), latency_mean_ns=int(latency * SECOND), rare=False
         )
@@ -390,13 +455,14 @@ class Cluster:
         stalled: bool | None = None,
         sync: float | None = None,
     ) -> None:
-        """Change the state of a disk. Arguments that are None change nothing.
+        """Inject or clear disk faults. Options that are None, the default, stay unchanged.
 
         Args:
-            full: Writes fail for lack of space.
-            broken: Every fsync fails.
-            stalled: Every operation hangs.
-            sync: Mean duration of an fsync [s].
+            number: The machine number.
+            full: Whether writes fail for lack of space.
+            broken: Whether every fsync fails.
+            stalled: Whether every disk operation hangs.
+            sync: The mean fsync latency, in seconds.
         """
         machine = self._machines[number]
         if full is not None:
@@ -409,12 +475,22 @@ class Cluster:
             machine.sync_ns = int(sync * SECOND)
 
     def pause(self, number: int, seconds: float) -> None:
-        """Pause a process for `seconds`."""
+        """Suspend a node's process, as SIGSTOP would. This method doesn't wait for it to resume.
+
+        Args:
+            number: The machine number.
+            seconds: How long the process stays suspended.
+        """
         process = self._machines[number].process
         assert process is not None
         process.gate.pause()
         self._sim.at(self._sim.now + int(seconds * SECOND), process.gate.resume)
 
     def shift_wall_clock(self, number: int, seconds: float) -> None:
-        """Move the wall clock of a machine by `seconds`."""
+        """Make a machine's wall clock jump, without affecting its monotonic clock.
+
+        Args:
+            number: The machine number.
+            seconds: The size of the jump. A negative value sets the clock back.
+        """
         self._machines[number].line.wall_offset += int(seconds * SECOND)

@@ -1,8 +1,8 @@
-"""The gate of a simulated process. Every external wake-up of the process passes through it.
+"""The gate through which every external wake-up of a simulated process passes.
 
-A paused process receives its wake-ups in order when it resumes. A slow process receives each
-of them late, a dead process none. Timers are the exception: they still fire in a dead process,
-so that shielded clean-up code with a deadline ends.
+A paused process receives its wake-ups in order when it resumes, a slow process receives them late,
+and a dead process never does. Timers are the exception: they still fire in a dead process, so that
+shielded cleanup code with a deadline can finish.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ class Gate:
         self.dead = False
         self.paused = False
         self.undisturbed_ns = sim.now
-        """Begin of the time in which no fault has held back or delayed a wake-up [ns]."""
+        """The simulated time since which no fault has held back or delayed a wake-up."""
         self._delay = 0
         self._sim = sim
         self._waiting: deque[tuple[Callable[[], object], bool]] = deque()
 
     def __call__(self, fn: Callable[[], object]) -> None:
-        """Call `fn` now, after the delay, on resume, or never, as the state demands."""
+        """Call `fn` now, after a delay, on resume or never, depending on the process's state."""
         if not self.dead:
             self._deliver(fn, False)
 
@@ -52,7 +52,7 @@ class Gate:
             fn()
 
     def slow(self, delay: int) -> None:
-        """Delay every wake-up from now on, to simulate an overloaded process [ns]."""
+        """Delay all future wake-ups by `delay` nanoseconds, to simulate an overloaded process."""
         self._delay = delay
         self.undisturbed_ns = self._sim.now
 

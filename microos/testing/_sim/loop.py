@@ -1,4 +1,4 @@
-"""Runs trio on virtual time, in a repeatable order, with every task step in the trace."""
+"""Runs trio on virtual time with deterministic scheduling, tracing every task step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from microos.testing._sim.simulation import Simulation
 
 
 class StepTracer(trio.abc.Instrument):
-    """Adds every task step to the world's trace."""
+    """Adds every task step to the simulation's trace."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
@@ -23,10 +23,10 @@ class StepTracer(trio.abc.Instrument):
 
 
 def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
-    """Run `main` on virtual time until it returns or the world fails.
+    """Run `main` on virtual time until it returns or the run fails.
 
-    Effects: disables garbage collection meanwhile. Finalizers run at times that a replay cannot
-    repeat.
+    Garbage collection is disabled for the duration, because finalizers would run at points that a
+    replay can't reproduce.
     """
     clock = SimulationClock(sim)
     clock.describe_blocked = _blocked

@@ -21,10 +21,10 @@ STALL_STEP = 10 * MILLISECOND
 
 
 class SimulatedMachine:
-    """A machine of either layer, on which one process runs at a time.
+    """A machine that runs one process at a time, in either the core or the node simulation.
 
     Args:
-        line: The clock of the machine.
+        line: The machine's clock.
     """
 
     def __init__(self, sim: Simulation, number: int, line: MachineClock) -> None:
@@ -35,14 +35,16 @@ class SimulatedMachine:
         self.platter = MemoryDisk()
         self.boot = 0
         self.gate = Gate(sim)
-        """The gate of the current process."""
+        """The current process's gate."""
         self.gate.dead = True
         self.stalled = False
         self.sync_fails = False
         self.fsync_failed = False
-        """An fsync has failed, so the current process will end."""
+        """Whether an fsync has failed, which means that the current process will exit."""
         self.is_faulty = False
-        """Its processes send nonsense at times (`tests/sim/faulty_member.py`)."""
+        """Whether its processes sometimes send malformed messages
+        (`tests/sim/faulty_member.py`).
+        """
         self.chance = sim.random(f"{self.name}/disk")
 
     @property
@@ -50,7 +52,7 @@ class SimulatedMachine:
         return not self.gate.dead
 
     async def _before(self, operation: str, name: str) -> None:
-        """Delay a disk operation, or let it fail."""
+        """Inject latency and failures before a disk operation."""
         while self.stalled:
             await self.wait(STALL_STEP)
         if operation not in ("sync", "syncdir"):
@@ -62,16 +64,16 @@ class SimulatedMachine:
         self.sim.trace("sync", self.name, name)
 
     def sync_time(self) -> int:
-        """Return the duration of the fsync that begins now [ns]."""
+        """Return the latency of the next fsync, in nanoseconds."""
         raise NotImplementedError
 
     async def wait(self, delay: int) -> None:
-        """Let the current process wait [ns]."""
+        """Block the current process for `delay` nanoseconds."""
         raise NotImplementedError
 
 
 class NodeMachine(SimulatedMachine):
-    """A machine that runs whole nodes under trio."""
+    """A machine that runs complete nodes under trio."""
 
     process_type = SimulatedProcess
 
@@ -83,7 +85,7 @@ class NodeMachine(SimulatedMachine):
         """None until the current process has opened its node."""
 
     def begin(self, hub: MemoryNetwork) -> SimulatedProcess:
-        """Create the next process of this machine and return it."""
+        """Create and return this machine's next process."""
         self.boot += 1
         self.fsync_failed = False
         self.node = None

@@ -1,22 +1,22 @@
-"""An in-memory network: datagrams and streams between simulated hosts in one process.
+"""An in-memory network that carries datagrams and streams between simulated hosts.
 
-`MemoryNetwork` knows which host listens at each address. `NetworkModel` decide what happens to each
-packet. They are passed in, so this module does not import the simulator.
+`MemoryNetwork` tracks which host listens on each address, and a `NetworkModel` decides what happens
+to each packet. The model is passed in, so this module doesn't import the simulator.
 
-    sender ──▶ rules: delay, if delivered ──▶ receiver's kernel ──▶ gate ──▶ its task
+    sender ──▶ model: delay, if delivered ──▶ receiver's kernel ──▶ gate ──▶ its task
                         │                     (queue, buffer)
-                        └ None: a datagram is lost, a segment is sent again
+                        └ None: a datagram is lost, a segment is retransmitted
 
-Streams behave like TCP as an application sees it:
+To an application, streams behave like TCP:
 
-- Numbered segments are put back into order; at most 64 KiB are unread per direction.
-- A read may return any part of the available bytes.
-- A stream is reset after 15 s without delivery.
-- Dialling is refused if no socket listens, and hangs while the route is cut.
+- Segments are reassembled in order, with at most 64 KiB unread in each direction.
+- A read may return any prefix of the available bytes.
+- A stream is reset after 15 s without a delivery.
+- Connecting is refused if nothing is listening, and hangs while the route is cut.
 
-Delivered data waits in the host's kernel while its process is paused: the gate delays only the
-wake-up of tasks. A crash ends the whole host. Its kernel resets the open streams, or sends nothing
-if the crash is silent.
+While a process is paused, delivered data waits in its host's kernel, because the gate only delays
+waking its tasks. A crash takes down the whole host. Its kernel resets the open streams, unless the
+crash is silent.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ Gate = Callable[[Callable[[], object]], None]
 """Calls a function now, later or never. This models a paused or dead process."""
 
 WINDOW = 64 * limits.KIB
-"""Bytes sent but not yet read, per direction."""
+"""The maximum number of bytes sent but not yet read, in each direction."""
 
 DATAGRAM_LIMIT = 65_507
-"""Largest UDP payload over IPv4."""
+"""The maximum UDP payload over IPv4."""
 
 BACKLOG = 128
 SECOND = 1_000_000_000
 CONNECT_BACKOFF = Backoff(SECOND, 60 * SECOND)
 RETRANSMIT_BACKOFF = Backoff(SECOND // 5, 4 * SECOND)
 STREAM_TIMEOUT = 15 * SECOND
-"""A stream is reset when a segment could not be delivered for this long [ns]."""
+"""Nanoseconds after which an undeliverable segment resets the stream."""
 
 EPHEMERAL = 40_000
 DATAGRAMS_PER_READ = 64
@@ -58,16 +58,16 @@ class NetworkModel(Protocol):
     """Decides what happens to packets. All times are integer nanoseconds."""
 
     def after(self, delay: int, fn: Callable[[], None]) -> None:
-        """Call `fn` after `delay`. Functions with equal times run in the order of their calls."""
+        """Call `fn` after `delay`. Callbacks that are due at the same time run in FIFO order."""
 
     def datagram(self, sender: str, receiver: str, data: bytes) -> Sequence[tuple[int, bytes]]:
-        """Return (delay, data) for each copy to deliver; nothing if the datagram is lost."""
+        """Return (delay, data) for each copy to deliver, or nothing if the datagram is lost."""
 
     def segment(self, sender: str, receiver: str) -> int | None:
         """Return the delay of a stream segment, or None if it cannot be delivered now."""
 
     def chunk(self, sender: str, receiver: str, size: int) -> int:
-        """Return how many of `size` available bytes one read returns, 1..size."""
+        """Return how many of `size` available bytes a read gets, from 1 to `size`."""
 
     def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
         """Observe delivered data."""
@@ -79,11 +79,11 @@ class MemoryNetwork:
     def __init__(self, rules: NetworkModel) -> None:
         self.rules = rules
         self.names: dict[str, tuple[str, ...]] = {"localhost": ("127.0.0.1",)}
-        """The host names that `resolve` knows."""
+        """The host names that `resolve` can look up."""
         self.forwards: dict[Address, Address] = {}
-        """Addresses of a router, each with the address behind it."""
+        """NAT port forwarding, from external to internal address."""
         self.rejected: set[tuple[str, str]] = set()
-        """The (dialler, listener) pairs of hosts between which a firewall refuses connections."""
+        """The (client, server) host pairs between which a firewall refuses connections."""
         self._hosts: dict[str, MemoryHost] = {}
         self._host_by_ip: dict[str, str] = {}
         self._host_by_address: dict[Address, str] = {}
@@ -92,7 +92,7 @@ class MemoryNetwork:
         self._port = EPHEMERAL
 
     def host(self, name: str, *, ip: str = "127.0.0.1", gate: Gate | None = None) -> MemoryHost:
-        """Return the `Network` of a new process on host `name`; an earlier process there crashes.
+        """Return the `Network` for a new process on host `name`, crashing any previous one.
 
         Several hosts may share an IP address, like processes on one machine.
         """
@@ -143,7 +143,7 @@ class MemoryHost:
         self.gate = gate
         self.up = True
         self.silent = False
-        """After a silent crash the host neither refuses nor resets connections."""
+        """Whether the host crashed silently, and so neither refuses nor resets connections."""
         self.streams: dict[MemoryStream, None] = {}
 
     async def udp(self, address: Address) -> MemoryUdp:
@@ -177,10 +177,10 @@ class MemoryHost:
         try:
             return (Address(str(ipaddress.ip_address(host)), port),)
         except ValueError:
-            raise OSError(f"expected a known name, found {host!r}") from None
+            raise OSError(f"expected a known name, got {host!r}") from None
 
     def crash(self, *, silent: bool = False) -> None:
-        """End the process and close its sockets. Unless `silent`, the kernel resets its streams."""
+        """Kill the process and close its sockets. Unless `silent`, its streams are reset."""
         if not self.up:
             return
         self.up = False
@@ -219,7 +219,7 @@ class MemoryUdp:
             hub.rules.after(delay, partial(self._deliver, copy, to))
 
     def _deliver(self, data: bytes, to: Address) -> None:
-        """Deliver a datagram, if a socket is bound to the address at this time."""
+        """Deliver a datagram if a socket is bound to the address when it arrives."""
         receiver = self.host.hub._udps.get(to)
         if receiver is not None:
             receiver.arrive(data, self)
@@ -289,7 +289,7 @@ class MemoryListener:
 
 
 class _Dial:
-    """One attempt to connect, repeated until it is answered or cancelled."""
+    """A connection attempt, retried until it is accepted, refused or cancelled."""
 
     def __init__(self, host: MemoryHost, to: Address) -> None:
         self._host = host
@@ -432,7 +432,7 @@ class MemoryStream:
 
     async def aclose(self) -> None:
         if self._in.unread():
-            self.abort()  # Like TCP: the peer must not assume that all data was read.
+            self.abort()  # As in TCP, closing with unread data resets the connection.
         elif not self.closed and not self.broken:
             self._out.push(None)
         self.end()
@@ -454,7 +454,7 @@ class MemoryStream:
             self._wake()
 
     def end(self) -> None:
-        """Close this end without notice to the peer."""
+        """Close this end without notifying the peer."""
         self.closed = True
         self.host.streams.pop(self, None)
         self._wake()
@@ -486,7 +486,7 @@ class _Direction:
 
     def __init__(self, source: MemoryStream, sink: MemoryStream) -> None:
         self.outstanding = 0
-        """Bytes written but not yet read, 0..WINDOW."""
+        """The number of bytes written but not yet read, at most `WINDOW`."""
         self.readers = trio.lowlevel.ParkingLot()
         self.writers = trio.lowlevel.ParkingLot()
         self._source = source

@@ -39,20 +39,20 @@ BREAKAGES: tuple[Breakage, ...] = get_args(Breakage)
 
 
 class FaultProfile(msgspec.Struct):
-    """Latency, loss, duplication and corruption of all links."""
+    """The latency, loss, duplication and corruption that apply to all links."""
 
     latency_min_ns: int = MILLISECOND // 5
     latency_mean_ns: int = MILLISECOND
-    """Mean of the exponential part, which is added to `latency_min_ns`."""
+    """The mean of the exponentially distributed latency that is added to `latency_min_ns`."""
     loss_ppm: int = 0
     duplication_ppm: int = 0
     corruption_ppm: int = 0
     rare: bool = True
-    """One packet in 1000 has 100 times the latency."""
+    """Whether one packet in 1,000 has 100 times the usual latency."""
     bias: bool = True
-    """Each link has a constant factor of 1 to 2 on its latency."""
+    """Whether each link scales its latency by a constant factor between 1 and 2."""
     in_order: bool = False
-    """Packets of a link arrive in the order in which they were sent, as frames do."""
+    """Whether each link delivers packets in the order sent, as a connection does with frames."""
 
 
 class _Link:
@@ -64,28 +64,31 @@ class _Link:
         self.datagrams = 0
         self.segments = 0
         self.arrives = 0
-        """When the last datagram sent in order arrives [ns]."""
+        """The simulated time at which the last in-order datagram arrives."""
 
 
 class SimulatedNetwork:
     """Decides when and whether packets arrive.
 
-    Implements the `Rules` of `memory_network.py`. Layer `cores` uses it for its messages as well.
+    It implements `NetworkModel` from `memory_network.py`. The `cores` simulation also uses it to
+    deliver messages.
     """
 
     def __init__(self, sim: Simulation, fault_profile: FaultProfile) -> None:
         self.sim = sim
         self.fault_profile = fault_profile
         self.horizon = 0
-        """Begin of the quiet tail [ns]. Packets sent earlier arrive by then at the latest."""
+        """The simulated time at which the fault-free tail starts. Earlier packets arrive by
+        then.
+        """
         self._distances: dict[tuple[str, str], int] = {}
-        """Added to the latency of a link [ns]."""
+        """The extra latency of each link, in nanoseconds."""
         self._cuts: dict[tuple[str, str], int] = {}
         self._clogs: dict[tuple[str, str], int] = {}
         self._links: dict[tuple[str, str], _Link] = {}
 
     def separate(self, zones: Mapping[str, str], distance: int) -> None:
-        """Add `distance` to the latency between regions [ns], given the zone of each node."""
+        """Add `distance` nanoseconds of latency between regions, given each node's zone."""
         regions = {name: region_of(zone) for name, zone in zones.items()}
         pairs = permutations(regions, 2)
         self._distances = {(a, b): distance for a, b in pairs if regions[a] != regions[b]}
@@ -107,7 +110,7 @@ class SimulatedNetwork:
             self._cuts.pop(key, None)
 
     def break_link(self, hub: MemoryNetwork, a: str, b: str, how: Breakage) -> Callable[[], None]:
-        """Break a link as `Cluster.break_link` describes, and return what repairs it."""
+        """Break a link as `Cluster.break_link` describes, and return a function that repairs it."""
         pairs = {"outbound": [(a, b)], "inbound": [(b, a)]}.get(how, [(a, b), (b, a)])
         for pair in pairs:
             self.cut(*pair)
@@ -125,7 +128,7 @@ class SimulatedNetwork:
         return (sender, receiver) in self._cuts
 
     def clog(self, sender: str, receiver: str, until: int) -> None:
-        """Delay everything sent from `sender` to `receiver` until the time `until` [ns]."""
+        """Hold everything sent from `sender` to `receiver` until the simulated time `until`."""
         key = (sender, receiver)
         self._clogs[key] = max(until, self._clogs.get(key, 0))
 
@@ -135,7 +138,7 @@ class SimulatedNetwork:
         self._clogs.clear()
         self.fault_profile = fault_profile
 
-    # Rules.
+    # The `NetworkModel` interface.
 
     def after(self, delay: int, fn: Callable[[], None]) -> None:
         self.sim.after(delay, fn)

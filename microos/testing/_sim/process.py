@@ -1,4 +1,4 @@
-"""A simulated process: it runs a node under trio and can crash at any time."""
+"""A simulated process, which runs a node under trio and can crash at any time."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from microos.testing._sim.memory_network import MemoryHost, MemoryNetwork
 from microos.testing._sim.simulation import SECOND, Simulation
 
 GRACE = 10 * SECOND
-"""After a crash, all tasks of the process must end within this time [ns]."""
+"""Nanoseconds within which all of a process's tasks must exit after a crash."""
 
 
 class SimulatedProcess:
-    """One run of a node, from its start to its crash or orderly end.
+    """One incarnation of a node, from its start until it crashes or exits.
 
     Args:
-        name: The name of the node.
-        boot: The number of this run, from 1.
+        name: The node's name.
+        boot: The number of this incarnation, starting at 1.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class SimulatedProcess:
         self._entropy = self.random("entropy")
 
     def random(self, consumer: str) -> Random:
-        """Return the random stream of one consumer. Repeated calls return the same object."""
+        """Return the random generator for one consumer, creating it on first use."""
         stream = self._streams.get(consumer)
         if stream is None:
             stream = self.sim.random(f"{self.name}/{self.boot}/{consumer}")
@@ -58,7 +58,9 @@ class SimulatedProcess:
         return self._entropy.randbytes(size)
 
     async def run(self, main: Callable[[SimulatedProcess], Awaitable[None]]) -> None:
-        """Run the process. An exception fails the world, unless the process has crashed."""
+        """Run the process. An exception fails the simulation run, unless the process has
+        crashed.
+        """
         try:
             with self._scope:
                 await main(self)
@@ -70,10 +72,11 @@ class SimulatedProcess:
             self.crash()
 
     def crash(self, *, silent: bool = False) -> None:
-        """Kill the process. Its tasks are cancelled, and their output is dropped.
+        """Kill the process, cancelling its tasks and dropping their output.
 
         Args:
-            silent: The whole machine fails, so peers see neither a reset nor a refusal.
+            silent: If true, the whole machine goes down, so connections to it time out instead of
+                being reset or refused.
         """
         if self.gate.dead:
             return
@@ -88,5 +91,5 @@ class SimulatedProcess:
             self.sim.fail(
                 "exception",
                 self.name,
-                f"tasks of boot {self.boot} still run {GRACE} ns after its end",
+                f"tasks of boot {self.boot} are still running {GRACE} ns after it ended",
             )

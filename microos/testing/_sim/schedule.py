@@ -1,10 +1,10 @@
-"""Makes trio's task order a function of the seed.
+"""Makes trio's scheduling order a function of the seed.
 
-By default trio takes runnable tasks from a set and reverses a batch at random. With its private
-flag `_ALLOW_DETERMINISTIC_SCHEDULING` it sorts each batch by task age and shuffles it with its
-random generator `_r`. Seeding `_r` makes the order repeatable. It also produces more orders than
-production does. No other module uses these private names. `tests/testing/test_trio_contract.py`
-fails if a new version of trio changes them.
+By default, trio takes runnable tasks from a set and randomly reverses each batch. With the private
+flag `_ALLOW_DETERMINISTIC_SCHEDULING`, it sorts each batch by task age and shuffles it with its
+random generator `_r`. Seeding `_r` makes the order reproducible, and also explores more orderings
+than occur in production. No other module uses these private names, and
+`tests/testing/test_trio_contract.py` fails if a new version of trio changes them.
 """
 
 from __future__ import annotations

@@ -1,19 +1,19 @@
-"""The simulated world: an event queue, random numbers, a trace hash and the first failure.
+"""The state of a simulation run: an event queue, randomness, a trace hash and the first failure.
 
-Time is an integer number of nanoseconds. It advances only from one event to the next.
+Simulated time is an integer number of nanoseconds, and jumps from one event to the next.
 
-    heap: (time [ns], rank, sequence) ──▶ fn()        rank 0: faults, first in their instant
-                                                      rank 1: everything else
+    heap: (time, rank, sequence) ──▶ fn()        rank 0: faults, first in their instant
+                                                 rank 1: everything else
 
 There are two sources of randomness:
 
-- Named streams, `random("plan")`, for rare decisions. Python seeds them from the SHA-512 of a
-  string, so `PYTHONHASHSEED` has no effect.
-- `chance(link, n)` for the n-th packet of a link. It is a pure function of its arguments and the
-  seed. So removing a fault from a plan does not change what happens on other links.
+- Named streams, such as `random("plan")`, for rare decisions. Python seeds them from the SHA-512 of
+  a string, so `PYTHONHASHSEED` has no effect.
+- `chance(link, n)` for the n-th packet on a link. It is a pure function of its arguments and the
+  seed, so removing a fault from a plan doesn't change what happens on other links.
 
-Exponential and log-uniform draws use integers only, because the results of floating-point
-functions such as `log` differ between platforms.
+Exponential and log-uniform draws use only integer arithmetic, because floating-point functions such
+as `log` give different results on different platforms.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SECOND = 1_000_000_000
 MILLISECOND = 1_000_000
 
 TIME_MAX = (1 << 23) * SECOND
-"""Upper bound of world time. Below it, every nanosecond is a distinct float of seconds."""
+"""The upper bound of simulated time. Below it, each nanosecond is a distinct float of seconds."""
 
 FAULT, ORDINARY = 0, 1
 
@@ -41,7 +41,7 @@ TABLE_ONE = 1 << 24
 
 
 class SimulationFailure(msgspec.Struct, frozen=True):
-    """The first violation found in a world."""
+    """The first violation found in a simulation run."""
 
     kind: str
     """One of `KINDS`."""
@@ -79,21 +79,21 @@ class SimulationTimer:
 
 
 class Simulation:
-    """The virtual time, events, random numbers and result of one simulated run.
+    """The virtual time, events, randomness and outcome of one simulation run.
 
     Args:
-        seed: Determines the whole run.
-        events_per_second: The world fails as a storm if more events run in a virtual second.
+        seed: The random seed that determines the run.
+        events_per_second: The run fails as a `storm` if a virtual second has more events than this.
     """
 
     def __init__(self, seed: int, *, events_per_second: int = 1_000_000) -> None:
         self.seed = seed
         self.now = 0
-        """Virtual time [ns]."""
+        """The simulated time, in nanoseconds."""
         self.failure: SimulationFailure | None = None
         self.on_failure: Callable[[SimulationFailure], None] | None = None
         self.counts: dict[str, int] = {}
-        """How often each event passed to `sometimes` occurred."""
+        """The number of occurrences of each event passed to `sometimes`."""
         self.executed = 0
         self._heap: list[tuple[int, int, int, SimulationTimer]] = []
         self._sequence = count()
@@ -104,30 +104,30 @@ class Simulation:
     # Time.
 
     def at(self, time: int, fn: Callable[[], object], rank: int = ORDINARY) -> SimulationTimer:
-        """Call `fn` at `time` [ns], or now if that is past. Equal times run in calling order."""
+        """Schedule `fn` at `time`, or now if that has passed. Ties run by rank, then FIFO."""
         timer = SimulationTimer(fn)
         heapq.heappush(self._heap, (max(time, self.now), rank, next(self._sequence), timer))
         return timer
 
     def after(self, delay: int, fn: Callable[[], object]) -> None:
-        """Call `fn` after `delay` [ns]."""
+        """Schedule `fn` after `delay` nanoseconds."""
         timer = SimulationTimer(fn)
         heapq.heappush(self._heap, (self.now + delay, ORDINARY, next(self._sequence), timer))
 
     def next(self) -> int | None:
-        """Return the time of the earliest event [ns], or None if no event is scheduled."""
+        """Return the time of the earliest event, or None if no event is scheduled."""
         heap = self._heap
         while heap and heap[0][3].fn is None:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
     def advance(self, to: int) -> None:
-        """Set the time to `to` [ns]. The caller has run all earlier events."""
+        """Advance the time to `to`. The caller must have run all earlier events."""
         assert self.now <= to < TIME_MAX
         self.now = to
 
     def run_instant(self) -> None:
-        """Run all events of the earliest instant, including those that they add to it."""
+        """Run all events of the earliest instant, including any that they schedule for it."""
         at = self.next()
         if at is None:
             return
@@ -137,7 +137,7 @@ class Simulation:
             heapq.heappop(self._heap)[3].fire()
 
     def run(self, until: int) -> None:
-        """Run all events up to `until` [ns], without trio. Stop at the first failure."""
+        """Run all events up to the time `until` without trio, stopping at the first failure."""
         heap = self._heap
         while heap and self.failure is None and heap[0][0] <= until:
             at, _, _, timer = heapq.heappop(heap)
@@ -162,7 +162,7 @@ class Simulation:
     # Random numbers.
 
     def random(self, name: str) -> random.Random:
-        """Return a new random generator, seeded with the world's seed and `name`."""
+        """Return a new random generator, seeded with the run's seed and `name`."""
         return random.Random(f"{self.seed}/{name}")
 
     def chance(self, link: int, number: int, salt: int = 0) -> int:
@@ -182,13 +182,13 @@ class Simulation:
         return self._hash.hexdigest()
 
     def sometimes(self, what: str) -> None:
-        """Count an event that should occur in at least some worlds."""
+        """Count an event that should occur in at least some runs."""
         self.counts[what] = self.counts.get(what, 0) + 1
 
     # Failures.
 
     def fail(self, kind: str, invariant: str, detail: str) -> None:
-        """Fail the world: it stops after the current event. Later failures are ignored."""
+        """Fail the run, which stops after the current event. Later failures are ignored."""
         assert kind in KINDS
         if self.failure is None:
             self.failure = SimulationFailure(kind, invariant, detail, self.now)
