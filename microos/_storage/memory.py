@@ -146,19 +146,19 @@ class MemoryDisk:
 class MemoryHandle:
     """The `Disk` of one process. After `crash`, `kill` or `close`, every operation fails."""
 
-    def __init__(self, platter: MemoryDisk, *, predecessor_ended: bool) -> None:
-        self._platter = platter
+    def __init__(self, memory_disk: MemoryDisk, *, predecessor_ended: bool) -> None:
+        self._platter = memory_disk
         self.predecessor_ended = predecessor_ended
 
     async def open(self, name: str, *, create: bool = False) -> MemoryFile:
-        platter = await self._begin_operation("open", name)
-        inode = platter._names.get(name)
+        memory_disk = await self._begin_operation("open", name)
+        inode = memory_disk._names.get(name)
         if inode is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, "no such file", name)
             self._require_space(name)
-            inode = platter._names[name] = _Inode()
-            platter._unsynced.append(_CreateOp(name, inode))
+            inode = memory_disk._names[name] = _Inode()
+            memory_disk._unsynced.append(_CreateOp(name, inode))
         return MemoryFile(self, name, inode)
 
     async def rename(self, old: str, new: str) -> None:
@@ -171,24 +171,27 @@ class MemoryHandle:
         return sorted((await self._begin_operation("names", ""))._names)
 
     async def space(self) -> tuple[float, float]:
-        platter = await self._begin_operation("space", "")
-        return 0 if platter.full else platter.capacity - platter.used, platter.capacity
+        memory_disk = await self._begin_operation("space", "")
+        return (
+            0 if memory_disk.full else memory_disk.capacity - memory_disk.used,
+            memory_disk.capacity,
+        )
 
     async def sync(self) -> None:
-        platter = await self._begin_operation("syncdir", "")
-        platter._durable = dict(platter._names)
-        platter._unsynced.clear()
+        memory_disk = await self._begin_operation("syncdir", "")
+        memory_disk._durable = dict(memory_disk._names)
+        memory_disk._unsynced.clear()
 
     async def close(self) -> None:
         if self._platter._owner is self:
             self._platter._owner = None
 
     @staticmethod
-    def _change(platter: MemoryDisk, name: str, change: _RenameOp | _RemoveOp) -> None:
-        if name not in platter._names:
+    def _change(memory_disk: MemoryDisk, name: str, change: _RenameOp | _RemoveOp) -> None:
+        if name not in memory_disk._names:
             raise FileNotFoundError(errno.ENOENT, "no such file", name)
-        _apply_to_names(platter._names, change)
-        platter._unsynced.append(change)
+        _apply_to_names(memory_disk._names, change)
+        memory_disk._unsynced.append(change)
 
     async def _begin_operation(self, operation: str, name: str) -> MemoryDisk:
         """Await the `before` hook; return the disk if the process is still attached."""

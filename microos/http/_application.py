@@ -75,7 +75,7 @@ T = TypeVar("T")
 BODY_MAX = 2 * MIB
 """The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
-WAIT = 10.0
+QUEUE_TIMEOUT = 10.0
 """Seconds that a request may wait for a thread. By then, its client has probably given up."""
 
 HEARTBEAT = 1.0
@@ -93,7 +93,7 @@ ACTIONS_MAX, ACTIONS_WAITING = 64, 256
 READS_MAX, READS_WAITING = 32, 256
 """Limits on running and queued API reads, which can block on unresponsive nodes."""
 
-LOGINS_OF_ONE = 32
+LOGINS_PER_CLIENT = 32
 """The limit on pending OAuth requests per client, so that one can't lock out all the others."""
 
 
@@ -113,20 +113,20 @@ def create_app(node: Any = None) -> Starlette:
         >>> app.mount("/microos", microos.http.create_app())
     """
 
-    def find() -> Any:
+    def get_node() -> Any:
         return blocking.current_node() if node is None else node
 
     # Starlette runs `def` endpoints in its thread pool, so they can block on the node.
 
     def live(request: Request) -> Response:
         try:
-            return _health(find().statistics().name, "")
+            return _health(get_node().statistics().name, "")
         except (MicroosError, RuntimeError) as error:
             return _health("", str(error))
 
     def ready(request: Request) -> Response:
         try:
-            found = find()
+            found = get_node()
             readiness = found.monitor._readiness()
         except (MicroosError, RuntimeError) as error:
             return _health("", str(error))
@@ -147,8 +147,10 @@ def create_app(node: Any = None) -> Starlette:
             Route("/health/live", live),
             Route("/health/ready", ready),
             Route("/metrics", metrics),
-            Mount("/api/v1", GuardMiddleware(Router(_api(find), redirect_slashes=False), find)),
-            *OAuthApp(find).routes(),
+            Mount(
+                "/api/v1", GuardMiddleware(Router(_api(get_node), redirect_slashes=False), get_node)
+            ),
+            *OAuthApp(get_node).routes(),
             Route("/", partial(page, console.page)),
             Route(
                 "/console/{digest}/{name:path}",
@@ -156,23 +158,23 @@ def create_app(node: Any = None) -> Starlette:
                 middleware=[Middleware(GZipMiddleware)],
             ),
         ],
-        exception_handlers={HTTPException: _refuse_path},
+        exception_handlers={HTTPException: _handle_routing_error},
     )
 
 
-def _refuse_path(request: Request, error: Exception) -> Response:
+def _handle_routing_error(request: Request, error: Exception) -> Response:
     """Return the JSON error response for an unknown path or an unsupported method."""
     assert isinstance(error, HTTPException)
     text = f"{request.method} {request.url.path}: no such endpoint"
-    refusal = _failure(RejectedError(text, reason="unknown_endpoint"))
-    refusal.status_code = error.status_code
-    refusal.headers.update(error.headers or {})
-    return refusal
+    response = _failure(RejectedError(text, reason="unknown_endpoint"))
+    response.status_code = error.status_code
+    response.headers.update(error.headers or {})
+    return response
 
 
-def _health(node: str, fault: str, **more: Any) -> Response:
-    content = {"status": "fail" if fault else "pass", "node": node, "reason": fault, **more}
-    return JSONResponse(content, status_code=503 if fault else 200)
+def _health(node: str, problem: str, **more: Any) -> Response:
+    content = {"status": "fail" if problem else "pass", "node": node, "reason": problem, **more}
+    return JSONResponse(content, status_code=503 if problem else 200)
 
 
 class SlowRequestThreads:
@@ -196,11 +198,11 @@ class SlowRequestThreads:
         """Run a function in a worker thread.
 
         Raises:
-            OverloadedError: If the queue is full, or no thread becomes available within `WAIT`.
+            OverloadedError: If the queue is full, or no thread becomes available within `QUEUE_TIMEOUT`.
         """
         borrower, has_thread = object(), False
         if self._limiter.statistics().tasks_waiting < self._waiting:
-            with anyio.move_on_after(WAIT):
+            with anyio.move_on_after(QUEUE_TIMEOUT):
                 await self._limiter.acquire_on_behalf_of(borrower)
                 has_thread = True
         if not has_thread:
@@ -228,8 +230,8 @@ class OAuthApp:
         find: A function that returns the `microos.blocking` node.
     """
 
-    def __init__(self, find: Callable[[], Any]) -> None:
-        self._server = oauth.AuthorizationServer(find)
+    def __init__(self, get_node: Callable[[], Any]) -> None:
+        self._server = oauth.AuthorizationServer(get_node)
         self._threads = SlowRequestThreads(LOGINS_MAX, LOGINS_WAITING)
         self._pending: Counter[bytes] = Counter()
         """The number of running and queued requests per client network."""
@@ -248,9 +250,9 @@ class OAuthApp:
         client = network_of(host)
         self._pending[client] += 1
         try:
-            if self._pending[client] > LOGINS_OF_ONE:
+            if self._pending[client] > LOGINS_PER_CLIENT:
                 raise OverloadedError("too many concurrent logins; try again later")
-            asked = oauth.OAuthRequest(
+            oauth_request = oauth.OAuthRequest(
                 request.method,
                 str(request.url.replace(query="")),
                 request.url.query,
@@ -259,7 +261,7 @@ class OAuthApp:
                 host,
                 await read_body(request),
             )
-            found = await self._threads.run(partial(function, asked))
+            found = await self._threads.run(partial(function, oauth_request))
         except MicroosError as error:
             return _failure(error)
         finally:
@@ -272,13 +274,13 @@ class OAuthApp:
 class GuardMiddleware:
     """ASGI middleware that rejects every request that isn't authenticated (`_guard.py`)."""
 
-    def __init__(self, app: ASGIApp, find: Callable[[], Any]) -> None:
+    def __init__(self, app: ASGIApp, get_node: Callable[[], Any]) -> None:
         self._app = app
-        self._find = find
+        self._get_node = get_node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            scope[TOKEN] = await run_in_threadpool(authenticate, scope, self._find)
+            scope[TOKEN] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
             response = _failure(error)
             if response.status_code == 401:
@@ -292,7 +294,7 @@ class GuardMiddleware:
             await self._app(scope, receive, send)
 
 
-def _api(find: Callable[[], Any]) -> list[BaseRoute]:
+def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
     """Return the routes for the admin operations, the API index and the OpenAPI document."""
     reads, writes = (
         SlowRequestThreads(READS_MAX, READS_WAITING),
@@ -301,7 +303,7 @@ def _api(find: Callable[[], Any]) -> list[BaseRoute]:
     exposed = bindings()
 
     def find_node() -> Node:
-        proxy = find()
+        proxy = get_node()
         node: Node = handle_of(proxy._opened() if hasattr(proxy, "_opened") else proxy)
         return node
 
@@ -339,10 +341,10 @@ class OperationApp:
     """The ASGI application of one admin operation."""
 
     def __init__(
-        self, binding: HttpBinding, find: Callable[[], Node], threads: SlowRequestThreads
+        self, binding: HttpBinding, get_node: Callable[[], Node], threads: SlowRequestThreads
     ) -> None:
         self._binding = binding
-        self._endpoint = OperationEndpoint(binding, find)
+        self._endpoint = OperationEndpoint(binding, get_node)
         self._threads = threads
         self._readers = 0
 

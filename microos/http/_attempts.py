@@ -29,16 +29,16 @@ UPSTREAM_FAILED = (502, 504)
 class HttpAttempt:
     """A context manager for one attempt. It suppresses errors if the request will be retried."""
 
-    def __init__(self, node: Any, service: str, choice: Choice, *, may_repeat: bool) -> None:
+    def __init__(self, node: Any, service: str, choice: Choice, *, may_retry: bool) -> None:
         self._node = node
         self._service = service
         self._choice = choice
-        self._may_repeat = may_repeat
+        self._may_retry = may_retry
         self._has_failed = False
         self.next: Choice | None = None
         """The instance chosen for the retry, or None if this is the last attempt."""
 
-    def answered(self, status: int) -> None:
+    def record_status(self, status: int) -> None:
         """Record the response's status code."""
         if status == UNAVAILABLE or status in UPSTREAM_FAILED:
             self._has_failed = True
@@ -54,7 +54,7 @@ class HttpAttempt:
         traceback: TracebackType | None,
     ) -> bool:
         self._choice.__exit__(kind, error, traceback)
-        if self._may_repeat and (self._has_failed or isinstance(error, Exception)):
+        if self._may_retry and (self._has_failed or isinstance(error, Exception)):
             try:
                 self.next = self._node.router.select(self._service, after=self._choice)
             except MicroosError:
@@ -62,11 +62,11 @@ class HttpAttempt:
         return self.next is not None
 
 
-def attempts(node: Any, service: str, *, may_repeat: bool) -> Iterator[HttpAttempt]:
+def attempts(node: Any, service: str, *, may_retry: bool) -> Iterator[HttpAttempt]:
     """Yield the first attempt of a request, and a further one after each retryable failure."""
     choice: Choice | None = node.router.select(service)
     while choice is not None:
-        attempt = HttpAttempt(node, service, choice, may_repeat=may_repeat)
+        attempt = HttpAttempt(node, service, choice, may_retry=may_retry)
         yield attempt
         choice = attempt.next
 

@@ -39,7 +39,7 @@ CHALLENGES = {
 JSON = b"application/json"
 
 
-def check(authorization: str, scope: str | None, node: Any = None) -> Identity | None:
+def authenticate_bearer(authorization: str, scope: str | None, node: Any = None) -> Identity | None:
     """Authenticate a request and return its identity. This blocks, so call it from a thread.
 
     Args:
@@ -72,12 +72,16 @@ def check(authorization: str, scope: str | None, node: Any = None) -> Identity |
 def challenge(error: UnauthorizedError, scope: str | None = None) -> tuple[int, str]:
     """Return the status code and `WWW-Authenticate` header for a denied request."""
     status, code = CHALLENGES[error.reason]
-    values = {"error": code, "error_description": printable(str(error)), "scope": scope or ""}
+    values = {
+        "error": code,
+        "error_description": sanitize_description(str(error)),
+        "scope": scope or "",
+    }
     found = ", ".join(f'{name}="{value}"' for name, value in values.items() if value)
     return status, f"Bearer {found}" if code else "Bearer"
 
 
-def printable(text: str) -> str:
+def sanitize_description(text: str) -> str:
     """Replace the characters that OAuth forbids in error descriptions."""
     return "".join(c if " " <= c <= "~" and c not in '"\\' else "?" for c in text)
 
@@ -117,7 +121,7 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
 
     def checked(sent: Any = bearer) -> Any:  # FastAPI runs this in its thread pool.
         try:
-            return check(f"Bearer {sent.credentials}" if sent else "", scope)
+            return authenticate_bearer(f"Bearer {sent.credentials}" if sent else "", scope)
         except UnauthorizedError as error:
             status, value = challenge(error, scope)
             raise HTTPException(status, str(error), {"WWW-Authenticate": value}) from error
@@ -192,7 +196,7 @@ class AsgiAuthMiddleware:
         sent = [value for name, value in scope["headers"] if name == b"authorization"]
         header = b",".join(sent).decode("latin-1")
         try:
-            identity = await asyncio.to_thread(check, header, self._scope, self._node)
+            identity = await asyncio.to_thread(authenticate_bearer, header, self._scope, self._node)
         except UnauthorizedError as error:
             status, value = challenge(error, self._scope)
             headers = [(b"content-type", JSON), (b"www-authenticate", value.encode())]
@@ -234,7 +238,7 @@ class WsgiAuthMiddleware:
         """Authenticate a request, and pass it to the application if it is allowed."""
         try:
             header = environment.get("HTTP_AUTHORIZATION", "")
-            identity = check(header, self._scope, self._node)
+            identity = authenticate_bearer(header, self._scope, self._node)
         except UnauthorizedError as error:
             status, value = challenge(error, self._scope)
             reason = "Unauthorized" if status == 401 else "Forbidden"

@@ -143,11 +143,11 @@ class HttpCaller(AdminCaller):
 class OperationEndpoint:
     """Handles the requests for one operation. Call its public methods in a worker thread."""
 
-    def __init__(self, binding: HttpBinding, find: Callable[[], Node]) -> None:
+    def __init__(self, binding: HttpBinding, get_node: Callable[[], Node]) -> None:
         self._binding = binding
         self._operation = binding.operation
         self._version_reader = binding.version_reader()
-        self._find = find
+        self._get_node = get_node
 
     def respond(self, request: ApiRequest) -> RawResponse:
         try:
@@ -159,7 +159,7 @@ class OperationEndpoint:
             return response
 
     def subscribe(self, request: ApiRequest) -> StreamReader:
-        caller = HttpCaller.of(self._find(), request)
+        caller = HttpCaller.of(self._get_node(), request)
         return StreamReader(self._operation, caller, self._arguments(request))
 
     def _arguments(self, request: ApiRequest) -> dict[str, Any]:
@@ -192,7 +192,7 @@ class OperationEndpoint:
 
     def _respond(self, request: ApiRequest) -> RawResponse:
         operation, arguments = self._operation, self._arguments(request)
-        caller, is_read = HttpCaller.of(self._find(), request), self._binding.method == "GET"
+        caller, is_read = HttpCaller.of(self._get_node(), request), self._binding.method == "GET"
         result, meta = caller.wait_for(self._invoke(caller, arguments))
         if operation.cloudevents and not is_read:
             return RawResponse(204, HEADERS)

@@ -57,7 +57,7 @@ def parse(headers: Mapping[str, str], body: bytes) -> list[NewEvent]:
     Raises:
         ValueError: If an event is invalid. The message starts with the name of the attribute.
     """
-    return [_received(event) for event in _parse(headers, body)]
+    return [_to_new_event(event) for event in _parse(headers, body)]
 
 
 class _StrictFormat(JSONFormat):
@@ -135,7 +135,7 @@ def _create(attributes: dict[str, str], data: Any) -> CloudEvent:
     return event
 
 
-def _received(event: BaseCloudEvent) -> NewEvent:
+def _to_new_event(event: BaseCloudEvent) -> NewEvent:
     """Convert a CloudEvent to the form in which it is published."""
     metadata = dict(event.get_attributes())
     _, id, topic = (metadata.pop(name) for name in ("specversion", "id", "type"))

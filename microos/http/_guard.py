@@ -36,7 +36,7 @@ FORWARDED = (b"forwarded", b"via", b"x-real-ip")
 """Headers that reveal a proxy, in addition to any that start with `x-forwarded-`."""
 
 
-def authenticate(scope: Mapping[str, Any], find: Callable[[], Any]) -> str:
+def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
     """Return the request's verified access token, or an empty string if it used the node token.
 
     Args:
@@ -48,9 +48,9 @@ def authenticate(scope: Mapping[str, Any], find: Callable[[], Any]) -> str:
     """
     kind, token = _credentials_of(scope)
     is_account = kind == "bearer" and b"." in token
-    if fault := _fault_of_page(scope) if is_account else _fault_of_source(scope):
-        raise UnauthorizedError(fault)
-    node = find()
+    if problem := _check_origin(scope) if is_account else _check_source(scope):
+        raise UnauthorizedError(problem)
+    node = get_node()
     if is_account:
         node.auth.verify(token.decode("latin-1"))
         return token.decode("latin-1")
@@ -72,7 +72,7 @@ def check_scope(account_token: str, scope: str) -> None:
         )
 
 
-def _fault_of_page(scope: Mapping[str, Any]) -> str:
+def _check_origin(scope: Mapping[str, Any]) -> str:
     """Check a mutating request for CSRF, and return the problem or an empty string.
 
     Browsers identify the requesting site in `Origin`. They only let other sites send
@@ -90,7 +90,7 @@ def _fault_of_page(scope: Mapping[str, Any]) -> str:
     return ""
 
 
-def _fault_of_source(scope: Mapping[str, Any]) -> str:
+def _check_source(scope: Mapping[str, Any]) -> str:
     """Check that a request comes directly from this machine, and return the problem, if any."""
     headers: Sequence[tuple[bytes, bytes]] = scope["headers"]
     ends = (scope.get("client"), scope.get("server"))

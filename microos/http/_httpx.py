@@ -52,13 +52,13 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         if not is_service(self._node, request.url.host, request.url.port):
             return inner.handle_request(request)
         response = None
-        for attempt in attempts(self._node, request.url.host, may_repeat=_may_repeat(request)):
+        for attempt in attempts(self._node, request.url.host, may_retry=_is_retryable(request)):
             if response is not None:
                 response.close()
                 response = None
             with attempt as instance:
-                response = inner.handle_request(_directed(request, instance))
-                attempt.answered(response.status_code)
+                response = inner.handle_request(_address_request(request, instance))
+                attempt.record_status(response.status_code)
         return response
 
     async def handle_async_request(self, request: Any) -> Any:
@@ -74,13 +74,13 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         if not is_service(self._node, request.url.host, request.url.port):
             return await inner.handle_async_request(request)
         response = None
-        for attempt in attempts(self._node, request.url.host, may_repeat=_may_repeat(request)):
+        for attempt in attempts(self._node, request.url.host, may_retry=_is_retryable(request)):
             if response is not None:
                 await response.aclose()
                 response = None
             with attempt as instance:
-                response = await inner.handle_async_request(_directed(request, instance))
-                attempt.answered(response.status_code)
+                response = await inner.handle_async_request(_address_request(request, instance))
+                attempt.record_status(response.status_code)
         return response
 
     def _inner_or(self, name: str) -> Any:
@@ -99,12 +99,12 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
             await self._inner.aclose()
 
 
-def _may_repeat(request: Any) -> bool:
+def _is_retryable(request: Any) -> bool:
     # A chunked body comes from an iterator, so it can't be replayed.
     return request.method in IDEMPOTENT and "transfer-encoding" not in request.headers
 
 
-def _directed(request: Any, instance: Instance) -> Any:
+def _address_request(request: Any, instance: Instance) -> Any:
     """Return a copy of an httpx request that is addressed to `instance`."""
     base = type(request.url)(instance.url)
     path = base.raw_path.rstrip(b"/") + request.url.raw_path

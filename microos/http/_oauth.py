@@ -53,7 +53,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.http._authentication import printable
+from microos.http._authentication import sanitize_description
 from microos.http._responses import RawResponse
 
 PARAMETERS_MAX = 50
@@ -93,7 +93,7 @@ PAGE_HEADERS = {
     "X-Frame-Options": "DENY",
 }
 
-URL_SIGNS = ":/%#?=@[]!$&'()*+,;"
+URL_RESERVED = ":/%#?=@[]!$&'()*+,;"
 """Reserved URL characters, which must not be percent-encoded again."""
 
 PAGE = """<!doctype html>
@@ -147,15 +147,15 @@ class AuthorizationServer:
         find: A function that returns the `microos.blocking` node.
     """
 
-    def __init__(self, find: Callable[[], Any]) -> None:
-        self._find = find
-        metadata = ("GET", partial(self._answer, self._metadata))
+    def __init__(self, get_node: Callable[[], Any]) -> None:
+        self._get_node = get_node
+        metadata = ("GET", partial(self._respond, self._metadata))
         self.paths: dict[str, tuple[str, Callable[[OAuthRequest], RawResponse]]] = {
             "/oauth/authorize": ("GET POST", self._authorize),
-            "/oauth/token": ("POST", partial(self._answer, self._token)),
-            "/oauth/introspect": ("POST", partial(self._answer, self._introspect)),
-            "/oauth/revoke": ("POST", partial(self._answer, self._revoke)),
-            "/oauth/jwks": ("GET", partial(self._answer, self._keys)),
+            "/oauth/token": ("POST", partial(self._respond, self._token)),
+            "/oauth/introspect": ("POST", partial(self._respond, self._introspect)),
+            "/oauth/revoke": ("POST", partial(self._respond, self._revoke)),
+            "/oauth/jwks": ("GET", partial(self._respond, self._keys)),
             "/.well-known/oauth-authorization-server": metadata,
             # For an issuer with a path, RFC 8414 puts the document at the root of the host, which
             # a mounted application cannot serve. Its §5 lets clients fall back to this location.
@@ -163,7 +163,7 @@ class AuthorizationServer:
         }
         """Maps each path to its allowed methods and its handler."""
 
-    def _answer(
+    def _respond(
         self, function: Callable[[OAuthRequest, Mapping[str, str]], Any], request: OAuthRequest
     ) -> RawResponse:
         """Call an endpoint function, and convert its result or error to a JSON response."""
@@ -177,17 +177,19 @@ class AuthorizationServer:
 
         Clients reject metadata whose issuer is not the URL they fetched it from (RFC 8414, §3.3).
         """
-        name: str = self._find().auth.issuer()
+        name: str = self._get_node().auth.issuer()
         return name if "://" in name else ENDPOINT.sub("", request.url)
 
     # Endpoints for clients.
 
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        auth, kind = self._find().auth, _required(form, "grant_type")
+        auth, kind = self._get_node().auth, _required(form, "grant_type")
         issuer = self._issuer(request)
         if kind == "client_credentials":
             scopes = form["scope"].split() if "scope" in form else None
-            token = self._prove(request, form, partial(auth.issue, scopes=scopes, issuer=issuer))
+            token = self._with_credentials(
+                request, form, partial(auth.issue, scopes=scopes, issuer=issuer)
+            )
         elif kind == "authorization_code":
             token = auth.logins.exchange(
                 self._client(request, form).name,
@@ -202,19 +204,19 @@ class AuthorizationServer:
                 client.name, _required(form, "refresh_token"), issuer=issuer
             )
         else:
-            raise _refused("unsupported_grant_type", f"unsupported grant type {kind!r}")
-        answer = {
+            raise _oauth_error("unsupported_grant_type", f"unsupported grant type {kind!r}")
+        fields = {
             "access_token": token.access_token,
             "token_type": "Bearer",
             "expires_in": token.expires_in,
             "scope": " ".join(token.scopes),
         }
-        return answer | ({"refresh_token": token.refresh_token} if token.refresh_token else {})
+        return fields | ({"refresh_token": token.refresh_token} if token.refresh_token else {})
 
     def _introspect(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        auth = self._find().auth
+        auth = self._get_node().auth
         caller, token = (
-            self._prove(request, form, auth.accounts.authenticate),
+            self._with_credentials(request, form, auth.accounts.authenticate),
             _required(form, "token"),
         )
         try:
@@ -227,16 +229,16 @@ class AuthorizationServer:
 
     def _revoke(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         client = self._client(request, form)
-        self._find().auth.revoke(_required(form, "token"), client=client.name)
+        self._get_node().auth.revoke(_required(form, "token"), client=client.name)
         return {}
 
     def _keys(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        return self._find().auth.keys()
+        return self._get_node().auth.keys()
 
     def _metadata(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         issuer = self._issuer(request)
         base = issuer.rstrip("/")
-        ways = ["client_secret_basic", "client_secret_post"]
+        auth_methods = ["client_secret_basic", "client_secret_post"]
         return {
             "issuer": issuer,
             "authorization_endpoint": f"{base}/oauth/authorize",
@@ -247,23 +249,25 @@ class AuthorizationServer:
             "response_types_supported": ["code"],
             "grant_types_supported": ["authorization_code", "client_credentials", "refresh_token"],
             "code_challenge_methods_supported": ["S256"],
-            "token_endpoint_auth_methods_supported": [*ways, "none"],
-            "introspection_endpoint_auth_methods_supported": ways,
-            "revocation_endpoint_auth_methods_supported": [*ways, "none"],
+            "token_endpoint_auth_methods_supported": [*auth_methods, "none"],
+            "introspection_endpoint_auth_methods_supported": auth_methods,
+            "revocation_endpoint_auth_methods_supported": [*auth_methods, "none"],
             "authorization_response_iss_parameter_supported": True,
         }
 
     def _client(self, request: OAuthRequest, form: Mapping[str, str]) -> Account:
         """Authenticate the client. Public clients have no secret and only send their ID."""
-        auth = self._find().auth
+        auth = self._get_node().auth
         name, secret = _credentials(request, form)
         client = _account(auth, name)
         if client is not None and not (secret or client.has_secret or client.is_user):
             return client
-        client = self._prove(request, form, auth.accounts.authenticate)
+        client = self._with_credentials(request, form, auth.accounts.authenticate)
         return client  # type: ignore[no-any-return]
 
-    def _prove(self, request: OAuthRequest, form: Mapping[str, str], check: Callable[..., T]) -> T:
+    def _with_credentials(
+        self, request: OAuthRequest, form: Mapping[str, str], check: Callable[..., T]
+    ) -> T:
         """Call a `node.auth` function with the client's ID and secret."""
         return self._check(request, *_credentials(request, form), check, is_user=False)
 
@@ -276,7 +280,7 @@ class AuthorizationServer:
         *,
         is_user: bool,
     ) -> T:
-        account = _account(self._find().auth, name)
+        account = _account(self._get_node().auth, name)
         if account is not None and account.is_user != is_user:
             secret = ""  # This always fails, and takes as long as any other wrong secret.
         return check(name, secret, address=request.host)
@@ -295,35 +299,37 @@ class AuthorizationServer:
 
     def _log_in(self, request: OAuthRequest, form: Mapping[str, str]) -> RawResponse:
         """Render the login page, or redirect back to the client."""
-        auth, query = self._find().auth, _parameters(request.query)
+        auth, query = self._get_node().auth, _parameters(request.query)
         client, redirect = _account(auth, query.get("client_id", "")), query.get("redirect_uri", "")
         # Redirecting before this check would make the endpoint an open redirector.
         if client is None or client.is_disabled or redirect not in client.redirects:
-            raise _refused(
+            raise _oauth_error(
                 "invalid_request",
                 "the application that sent you here is not registered with this URL; ask its "
                 "developers to check client_id and redirect_uri against its account",
             )
 
-        def back(**answer: str) -> RawResponse:
+        def redirect_back(**fields: str) -> RawResponse:
             if "state" in query:
-                answer["state"] = query["state"]
-            answer["iss"] = self._issuer(request)
-            url = f"{redirect}{'&' if '?' in redirect else '?'}{urlencode(answer)}"
-            return RawResponse(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_SIGNS)})
+                fields["state"] = query["state"]
+            fields["iss"] = self._issuer(request)
+            url = f"{redirect}{'&' if '?' in redirect else '?'}{urlencode(fields)}"
+            return RawResponse(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_RESERVED)})
 
         scopes = query["scope"].split() if "scope" in query else list(client.scopes)
         try:
             _check_login(query, client, scopes)
         except RejectedError as error:
-            return back(error=error.reason, error_description=printable(str(error)))
-        fault, status, cookie = "", 200, request.cookies.get(COOKIE, "")
+            return redirect_back(
+                error=error.reason, error_description=sanitize_description(str(error))
+            )
+        problem, status, cookie = "", 200, request.cookies.get(COOKIE, "")
         if not KEY.fullmatch(cookie):
             cookie = ""
         if form.get("answer") == "deny":
-            return back(error="access_denied")
+            return redirect_back(error="access_denied")
         if form and not (cookie and compare_digest(form.get("form", "").encode(), cookie.encode())):
-            fault, status = "This page has expired, or cookies are disabled.", 403
+            problem, status = "This page has expired, or cookies are disabled.", 403
         elif form:
             try:
                 name, password = form.get("username", ""), form.get("password", "")
@@ -331,9 +337,9 @@ class AuthorizationServer:
                     request, name, password, auth.accounts.authenticate, is_user=True
                 )
             except UnauthorizedError:
-                fault, status = "Incorrect name or password.", 403
+                problem, status = "Incorrect name or password.", 403
             except OverloadedError:
-                fault, status = "Too many attempts. Try again in a minute.", 429
+                problem, status = "Too many attempts. Try again in a minute.", 429
             else:
                 code = auth.logins.authorize(
                     client.name,
@@ -342,13 +348,13 @@ class AuthorizationServer:
                     redirect=redirect,
                     challenge=query["code_challenge"],
                 )
-                return back(code=code)
+                return redirect_back(code=code)
         value = cookie or token_urlsafe()
-        shown = "".join(f"<li>{escape(scope)}</li>" for scope in scopes)
+        scope_items = "".join(f"<li>{escape(scope)}</li>" for scope in scopes)
         content = FORM.format(
-            fault=f'<p role="alert">{escape(fault)}</p>' if fault else "",
+            problem=f'<p role="alert">{escape(problem)}</p>' if problem else "",
             client=escape(client.name),
-            scopes=f", and asks for:</p>\n<ul>{shown}</ul>" if shown else ".</p>",
+            scopes=f", and asks for:</p>\n<ul>{scope_items}</ul>" if scope_items else ".</p>",
             value=escape(value),
             name=escape(form.get("username", "")),
         )
@@ -362,16 +368,16 @@ class AuthorizationServer:
 def _check_login(query: Mapping[str, str], client: Account, scopes: Iterable[str]) -> None:
     """Raise `RejectedError` if the client's authorization request is invalid."""
     if query.get("response_type") != "code":
-        raise _refused("unsupported_response_type", "response_type must be code")
+        raise _oauth_error("unsupported_response_type", "response_type must be code")
     challenge = query.get("code_challenge", "")
     if query.get("code_challenge_method") != "S256" or not KEY.fullmatch(challenge):
-        raise _refused(
+        raise _oauth_error(
             "invalid_request",
             "PKCE is required: send code_challenge and code_challenge_method=S256",
         )
     missing = sorted(set(scopes) - set(client.scopes))
     if missing:
-        raise _refused(
+        raise _oauth_error(
             "invalid_scope", f"the account {client.name!r} does not have the scope {missing[0]}"
         )
 
@@ -398,7 +404,7 @@ def _form(request: OAuthRequest) -> Mapping[str, str]:
         return {}
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/x-www-form-urlencoded":
-        raise _refused("invalid_request", "the body must be application/x-www-form-urlencoded")
+        raise _oauth_error("invalid_request", "the body must be application/x-www-form-urlencoded")
     return _parameters(request.body.decode(errors="replace"))
 
 
@@ -407,16 +413,16 @@ def _parameters(text: str) -> dict[str, str]:
     try:
         pairs = parse_qsl(text, max_num_fields=PARAMETERS_MAX)
     except ValueError as error:
-        raise _refused("invalid_request", "the request has too many parameters") from error
+        raise _oauth_error("invalid_request", "the request has too many parameters") from error
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise _refused("invalid_request", "a parameter was sent twice")
+        raise _oauth_error("invalid_request", "a parameter was sent twice")
     return found
 
 
 def _required(form: Mapping[str, str], name: str) -> str:
     if name not in form:
-        raise _refused("invalid_request", f"the parameter {name} is missing")
+        raise _oauth_error("invalid_request", f"the parameter {name} is missing")
     return form[name]
 
 
@@ -428,17 +434,19 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
     try:
         name, _, secret = b64decode(value, validate=True).decode().partition(":")
     except ValueError as error:
-        raise _refused("invalid_client", "the Authorization header cannot be decoded") from error
+        raise _oauth_error(
+            "invalid_client", "the Authorization header cannot be decoded"
+        ) from error
     # Many clients don't form-encode their credentials, so leave plus signs alone.
     name, secret = unquote(name), unquote(secret)
     if "client_secret" in form or form.get("client_id", name) != name:
-        raise _refused("invalid_request", "the request has two client IDs or secrets; send one")
+        raise _oauth_error("invalid_request", "the request has two client IDs or secrets; send one")
     return name, secret
 
 
-def _refused(code: str, why: str) -> RejectedError:
+def _oauth_error(code: str, description: str) -> RejectedError:
     """Return an error that carries an OAuth error code."""
-    return RejectedError(why, reason=code)
+    return RejectedError(description, reason=code)
 
 
 def _json(content: Any, status: int = 200, **headers: str) -> RawResponse:
@@ -459,5 +467,5 @@ def _failure(error: Exception) -> RawResponse:
         wait = error.facts.get("retry_after")
         if isinstance(wait, float):
             headers, status = {"Retry-After": str(ceil(wait))}, 429
-    content = {"error": code, "error_description": printable(str(error))}
+    content = {"error": code, "error_description": sanitize_description(str(error))}
     return _json(content, status, **headers)

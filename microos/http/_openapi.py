@@ -182,8 +182,8 @@ def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:
     for name, schema in endpoints.items():
         prefix = re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)
         for inner, definition in schema.get("$defs", {}).items():
-            schemas[f"{prefix}.{inner}"] = _moved(definition, prefix)
-        arguments, result = _moved(list(signature_of({**schema, "$defs": {}})), prefix)
+            schemas[f"{prefix}.{inner}"] = _rewrite_refs(definition, prefix)
+        arguments, result = _rewrite_refs(list(signature_of({**schema, "$defs": {}})), prefix)
         schemas[prefix] = {
             "type": "object",
             "properties": {
@@ -204,13 +204,13 @@ def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:
         schemas["CallOutcome"]["properties"]["result"]["anyOf"] = results
 
 
-def _moved(part: Any, prefix: str) -> Any:
+def _rewrite_refs(part: Any, prefix: str) -> Any:
     """Rewrite a schema's `$defs` references to point to the document's components."""
     if isinstance(part, list):
-        return [_moved(item, prefix) for item in part]
+        return [_rewrite_refs(item, prefix) for item in part]
     if not isinstance(part, dict):
         return part
-    found = {key: _moved(value, prefix) for key, value in part.items()}
+    found = {key: _rewrite_refs(value, prefix) for key, value in part.items()}
     if isinstance(part.get("$ref"), str):
         found["$ref"] = REF.format(name=f"{prefix}.{part['$ref'].removeprefix('#/$defs/')}")
     return found

@@ -51,23 +51,23 @@ class RequestsAdapter(BaseAdapter):
         Raises:
             UnavailableError: If the service has no usable instance.
         """
-        asked = urlsplit(request.url)
-        host = asked.hostname or ""
-        if not is_service(self._node, host, asked.port):
+        url = urlsplit(request.url)
+        host = url.hostname or ""
+        if not is_service(self._node, host, url.port):
             return self._inner.send(request, **options)
-        may_repeat = request.method in IDEMPOTENT and isinstance(request.body, bytes | str | None)
+        may_retry = request.method in IDEMPOTENT and isinstance(request.body, bytes | str | None)
         response = None
-        for attempt in attempts(self._node, host, may_repeat=may_repeat):
+        for attempt in attempts(self._node, host, may_retry=may_retry):
             if response is not None:
                 response.close()
                 response = None
             with attempt as instance:
                 sent = request.copy()
-                path = asked._replace(scheme="", netloc="").geturl()
+                path = url._replace(scheme="", netloc="").geturl()
                 sent.url = instance.url.rstrip("/") + path
                 sent.headers.update(headers())
                 response = self._inner.send(sent, **options)
-                attempt.answered(response.status_code)
+                attempt.record_status(response.status_code)
         return response
 
     def close(self) -> None:

@@ -124,16 +124,16 @@ def json_response(
 
 def error_response(error: Exception) -> RawResponse:
     kind, status = next((kind, status) for of, kind, status in KINDS if isinstance(error, of))
-    shown, facts = type(error), error.facts if isinstance(error, errors.MicroosError) else {}
+    error_type, facts = type(error), error.facts if isinstance(error, errors.MicroosError) else {}
     if not isinstance(error, errors.MicroosError):
-        shown = errors.RejectedError if kind == "rejected" else errors.UnavailableError
+        error_type = errors.RejectedError if kind == "rejected" else errors.UnavailableError
     if isinstance(error, errors.RejectedError | errors.UnavailableError):
         status = STATUSES.get(str(error.reason), status)
     details: Any = facts.get("details", ())
     if isinstance(error.__cause__, msgspec.ValidationError):
         message, _, path = str(error.__cause__).rpartition(" - at `$")
         details = [InvalidField(path.strip("`."), message)] if message else details
-    failure = RequestFailure(kind, shown.__name__, str(error), details)
+    failure = RequestFailure(kind, error_type.__name__, str(error), details)
     response, delay = json_response({"error": failure}, status), facts.get("retry_after")
     if kind == "unavailable" and isinstance(delay, int | float):
         response.headers["Retry-After"] = str(ceil(delay))

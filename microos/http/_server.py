@@ -23,7 +23,7 @@ REQUEST_TIMEOUT = 20.0
 the next request.
 """
 
-DESCRIPTORS_PART = 4
+DESCRIPTOR_DIVISOR = 4
 """HTTP connections may use at most a quarter of the process's file descriptors."""
 
 
@@ -38,7 +38,7 @@ class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
     def connection_made(self, transport: asyncio.Transport) -> None:
         super().connection_made(transport)
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if limit != resource.RLIM_INFINITY and len(self.connections) > limit // DESCRIPTORS_PART:
+        if limit != resource.RLIM_INFINITY and len(self.connections) > limit // DESCRIPTOR_DIVISOR:
             transport.abort()
         else:
             self._limit_wait()

@@ -28,15 +28,15 @@ from typing import IO, Any, ClassVar, Self, TypeVar
 from microos._admin.client import ControlClient
 from microos.errors import MicroosError
 
-PROGRAM = Path(sys.executable).with_name("microos-node")
+EXECUTABLE = Path(sys.executable).with_name("microos-node")
 
 TIMEOUT = 30.0
 """The default timeout in seconds, about ten times what conditions need on an idle machine."""
 
-POLL = 0.02
+POLL_INTERVAL = 0.02
 """The poll interval, in seconds."""
 
-QUICK = {"MICROOS_RAFT__QUIET": "0.5"}
+FAST_BOOTSTRAP = {"MICROOS_RAFT__QUIET": "0.5"}
 """The environment for all nodes, which shortens the seeds' wait for an existing cluster."""
 
 TAIL = 40
@@ -68,7 +68,7 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
         assert time.monotonic() < until, (
             f"timeout after {timeout:g} s: {what}; last result: {seen!r}"
         )
-        time.sleep(POLL)
+        time.sleep(POLL_INTERVAL)
 
 
 _PORTS = random.SystemRandom().sample(range(15_000, 30_000), 15_000)
@@ -149,7 +149,7 @@ class Process:
             log: The file to send standard output and standard error to.
         """
         return subprocess.Popen(
-            [PROGRAM, *options],
+            [EXECUTABLE, *options],
             env={**os.environ, **self._environment},
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -277,10 +277,10 @@ class Process:
         Raises:
             ConflictError: If `if_version` doesn't match.
         """
-        answer = self.ask(
+        response = self.ask(
             "config.set", path=path, value=value, if_version=if_version, timeout=timeout
         )
-        return int(answer["version"])
+        return int(response["version"])
 
     def read(self, path: str, *, latest: bool = True, timeout: float = 5.0) -> dict[str, Any]:
         """Return a config value and its version, as printed by `microos config get --json`.
@@ -323,7 +323,7 @@ class Processes:
     def __init__(self, folder: Path, **environment: str) -> None:
         self.folder = folder
         """The directory that holds the data directories and log files."""
-        self._environment = {**QUICK, **environment}
+        self._environment = {**FAST_BOOTSTRAP, **environment}
         self._nodes: dict[str, Process] = {}
 
     def __enter__(self) -> Self:
@@ -415,10 +415,10 @@ class Processes:
         """
         running = self.running
         names = sorted(node.name for node in running)
-        wanted = voters if voters is not None else {1: 1, 2: 1, 3: 3, 4: 3}.get(len(names), 5)
+        expected = voters if voters is not None else {1: 1, 2: 1, 3: 3, 4: 3}.get(len(names), 5)
         for node in running:
             eventually(
-                partial(self._is_formed, node, names, wanted), f"{node} sees the complete cluster"
+                partial(self._is_formed, node, names, expected), f"{node} sees the complete cluster"
             )
         self.leader()
 

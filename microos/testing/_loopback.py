@@ -51,7 +51,7 @@ class nodes:
         self._blocks.append(block)
         return block
 
-    def _begin_to_end(self) -> None:
+    def _begin_shutdown(self) -> None:
         """Start shutting down all nodes concurrently, which is faster than one at a time."""
         for block in self._blocks:
             block._begin_exit()
@@ -74,7 +74,7 @@ class nodes:
         return bool(node.statistics().members_alive == len(self._settings))
 
     def __exit__(self, *exception: object) -> None:
-        self._begin_to_end()
+        self._begin_shutdown()
         with ExitStack() as stack:  # This closes every node, even if one of them raises.
             for block in self._blocks:
                 stack.push(block)
@@ -96,7 +96,7 @@ class nodes:
         return found
 
     async def __aexit__(self, *exception: object) -> None:
-        self._begin_to_end()
+        self._begin_shutdown()
         async with AsyncExitStack() as stack:
             for block in self._blocks:
                 stack.push_async_exit(block)

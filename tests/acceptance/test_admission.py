@@ -436,7 +436,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
     async def assert_cannot_open(host: Any, old: Any, problem: str, **changes: Any) -> None:
         """Open a copy of the data directory of machine `old` in the runtime of a running node."""
         disk = MemoryDisk()
-        disk.restore(old.platter.seen())
+        disk.restore(old.memory_disk.seen())
         network = old.cluster.outside_host()
         runtime = replace(host._kernel.runtime, network=network, disk=disk.attach())
         settings = Settings.local(cluster="shop", bind="10.0.9.9:0", **changes)
@@ -607,10 +607,10 @@ def test_a_machine_with_a_second_id_is_excluded_by_its_name() -> None:
         await form(cluster, 1, 2)
         await has_three_voters(cluster)
         cluster.crash(2, power=False)
-        platter = cluster.machines[2].platter
-        log = next(name for name in platter.seen() if name.startswith("wal-"))
-        middle = len(platter.seen()[log].rstrip(b"\0")) // 2
-        corrupt(platter, log, middle, platter.seen()[log][middle] ^ 0x55)
+        memory_disk = cluster.machines[2].memory_disk
+        log = next(name for name in memory_disk.seen() if name.startswith("wal-"))
+        middle = len(memory_disk.seen()[log].rstrip(b"\0")) // 2
+        corrupt(memory_disk, log, middle, memory_disk.seen()[log][middle] ^ 0x55)
         cluster.start(2)
         await cluster.wait_until(lambda: is_ready(cluster, 2), 30.0, "n2 was ready again")
         await has_three_voters(cluster)

@@ -612,7 +612,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
         assert keyring is not None
         keys.extend(keyring.decrypt_value(key.sealed) for key in machine.keys.values())
         for member in cluster.machines:
-            files = member.platter.seen()
+            files = member.memory_disk.seen()
             assert any(name.endswith(".snap") for name in files)
             places.update({f"{member.name} {name}": data for name, data in files.items()})
         answers = (

@@ -308,7 +308,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
 
         state = config._machine.snapshot()
         assert len(config.audit(limit=20_000)) == limits.AUDIT_RECORDS_MAX
-        assert sum(map(len, cluster.machines[0].platter.seen().values())) <= 3 * len(state)
+        assert sum(map(len, cluster.machines[0].memory_disk.seen().values())) <= 3 * len(state)
         cluster.crash(1)
         cluster.restart(1, disk=False)
         begun = time.process_time()

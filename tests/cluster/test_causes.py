@@ -174,7 +174,7 @@ def test_a_disk_that_is_full_before_there_is_a_cluster_is_reported() -> None:
     async def scenario(cluster: Cluster) -> None:
         await opened(cluster, 0)
         victim = cluster.machines[0]
-        victim.platter.full = True
+        victim.memory_disk.full = True
         for number in (1, 2):
             cluster.start(number)
         await cluster.sleep(20.0)
@@ -183,7 +183,7 @@ def test_a_disk_that_is_full_before_there_is_a_cluster_is_reported() -> None:
         assert "the disk is full" in status.reason
         assert status.storage == "full"
 
-        victim.platter.full = False
+        victim.memory_disk.full = False
         await cluster.ready()
 
         disk = [n.what for n in cluster.notes if isinstance(n.what, DiskFull | DiskWritable)]
@@ -251,8 +251,8 @@ def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
         chance = cluster.sim.random("copy")
         number = chance.randrange(4)
         original, copied = cluster.machines[number], cluster.machines[4]
-        copied.platter._names = copy.deepcopy(original.platter._names)
-        copied.platter._durable = dict(copied.platter._names)
+        copied.memory_disk._names = copy.deepcopy(original.memory_disk._names)
+        copied.memory_disk._durable = dict(copied.memory_disk._names)
         copied.line.wall_offset -= chance.choice([0, 10**12])
 
         async def live(process: SimulatedProcess) -> None:

@@ -22,7 +22,7 @@ def test_a_crash_loop_blocks_no_key(seed: int) -> None:
         bucket, pod = cluster[0].kv.bucket("carts"), cluster.machines[4]
         for crash in range(6):
             # Without a data directory, each start is a new node. This one has a new address, too.
-            pod.platter = MemoryDisk()
+            pod.memory_disk = MemoryDisk()
             cluster.start(4, data_dir=None, bind=f"{pod.ip}:{8000 + crash}")
             await pod.opened.wait()
             await cluster[4]._kernel.readiness.wait_ready(20.0)

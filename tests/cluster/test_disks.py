@@ -28,7 +28,7 @@ def settings_with(**raft: float) -> Settings:
 
 def snapshots(cluster: Cluster, number: int) -> list[str]:
     """Return the names of all snapshot files, unfinished ones too."""
-    return [n for n in cluster.machines[number].platter.seen() if n.startswith("snap-")]
+    return [n for n in cluster.machines[number].memory_disk.seen() if n.startswith("snap-")]
 
 
 # Small disks.
@@ -39,7 +39,7 @@ def test_config_writes_do_not_fill_a_disk_for_good(snapshot_after_bytes: int) ->
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         small = (cluster.leader() + 1) % 3
-        cluster.machines[small].platter.capacity = 30 * MIB
+        cluster.machines[small].memory_disk.capacity = 30 * MIB
         for count in range(800):
             name = f"d{count % 10}"
             await cluster[(small + 1) % 3].config.set(name, "x" * 40_000, timeout=20.0)
@@ -55,7 +55,7 @@ def test_events_with_a_size_limit_do_not_fill_a_disk_for_good() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].event.retention(size=4 * MIB)
-        cluster.machines[0].platter.capacity = 24 * MIB
+        cluster.machines[0].memory_disk.capacity = 24 * MIB
         topic = cluster[0].event.topic("photo.taken", bytes)
         for _ in range(150):
             with suppress(LimitError):
@@ -78,12 +78,12 @@ def test_space_is_free_soon_after_fewer_events_are_kept() -> None:
         def files() -> list[int]:
             """Return how many files with events each node has."""
             return [
-                sum(name.startswith("events-") for name in machine.platter._names)
+                sum(name.startswith("events-") for name in machine.memory_disk._names)
                 for machine in cluster.machines
             ]
 
-        platter, failed = cluster.machines[0].platter, list[str]()
-        sound = platter.before
+        memory_disk, failed = cluster.machines[0].memory_disk, list[str]()
+        sound = memory_disk.before
         assert sound is not None
 
         async def fail_once(operation: str, name: str) -> None:
@@ -93,7 +93,7 @@ def test_space_is_free_soon_after_fewer_events_are_kept() -> None:
             await sound(operation, name)
 
         assert min(files()) > 3
-        platter.before = fail_once
+        memory_disk.before = fail_once
         await cluster[0].event.retention(size=1 * MIB)
         await cluster.wait_until(lambda: max(files()) <= 1, 5.0, "the old files were deleted")
         assert failed
@@ -105,7 +105,7 @@ def test_events_stop_before_a_disk_has_no_room_for_config_and_locks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for machine in cluster.machines:
-            machine.platter.capacity = 96 * MIB
+            machine.memory_disk.capacity = 96 * MIB
         topic = cluster[0].event.topic("photo.taken", bytes)
         with pytest.raises(LimitError, match="disk is nearly full") as refused:
             for _ in range(300):
@@ -132,8 +132,8 @@ def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
         small = (cluster.leader() + 1) % 3
         other = cluster[(small + 1) % 3]
         assert other.statistics().voters_may_fail == 1
-        platter = cluster.machines[small].platter
-        platter.full = True
+        memory_disk = cluster.machines[small].memory_disk
+        memory_disk.full = True
         for count in range(400):
             await other.config.set(f"d{count % 10}", "x" * 40_000)
             if not other.statistics().voters_may_fail:
@@ -143,7 +143,7 @@ def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
         (note,) = [n for n in cluster.notes if isinstance(n.what, DiskFull)]
         assert note.node == small
 
-        platter.full = False
+        memory_disk.full = False
         await cluster.wait_until(lambda: other.statistics().voters_may_fail == 1, 5.0, "one may")
 
     run_cluster(scenario, 3, seed=4)
@@ -152,8 +152,8 @@ def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
 def test_a_snapshot_that_fails_is_reported_and_tried_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        platter = cluster.machines[0].platter
-        sound = platter.before
+        memory_disk = cluster.machines[0].memory_disk
+        sound = memory_disk.before
         assert sound is not None
 
         async def refuse(operation: str, name: str) -> None:
@@ -161,7 +161,7 @@ def test_a_snapshot_that_fails_is_reported_and_tried_again() -> None:
                 raise OSError(errno.ENOSPC, "no space left on device")
             await sound(operation, name)
 
-        platter.before = refuse
+        memory_disk.before = refuse
         for count in range(30):
             await cluster[0].config.set("counter", count)
         await cluster.sleep(20.0)
@@ -171,7 +171,7 @@ def test_a_snapshot_that_fails_is_reported_and_tried_again() -> None:
         assert cluster[0].statistics().counters["snapshots.failed"] > 2
         assert not [name for name in snapshots(cluster, 0) if name.endswith(TEMPORARY_SUFFIX)]
 
-        platter.before = sound
+        memory_disk.before = sound
         before = snapshots(cluster, 0)
         await cluster.wait_until(
             lambda: snapshots(cluster, 0) != before, 10.0, "a newer snapshot was written"

@@ -79,7 +79,7 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
                     deadline = kernel.runtime.clock.now() + 0.2
                     await kernel.calls.attempt(victim._kernel.node_id, "x.y", b"", deadline)
                 await cluster.sleep(0.5)
-            cluster.machines[2].platter = type(cluster.machines[2].platter)()
+            cluster.machines[2].memory_disk = type(cluster.machines[2].memory_disk)()
         await cluster.sleep(60.0)
         cluster.start(2)  # Failed dials are forgotten at the next new address.
         await cluster.ready()

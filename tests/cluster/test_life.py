@@ -158,7 +158,7 @@ def test_a_node_restarts_from_a_snapshot_and_a_short_log() -> None:
             log = node._kernel.local.recovered_log
             assert log is not None
             assert not log.snapshot  # A running node needs no second copy of its state.
-        names = cluster.machines[0].platter.seen()
+        names = cluster.machines[0].memory_disk.seen()
         assert sum(name.startswith("snap-") for name in names) == 1
 
     run_cluster(scenario, 3, seed=5, settings=settings_with(**SHORT_LOG))
@@ -195,7 +195,9 @@ def test_a_snapshot_that_finds_a_full_disk_is_taken_later() -> None:
 
 
 def first_log(cluster: Cluster, number: int) -> str:
-    return next(n for n in sorted(cluster.machines[number].platter.seen()) if n.startswith("wal-"))
+    return next(
+        n for n in sorted(cluster.machines[number].memory_disk.seen()) if n.startswith("wal-")
+    )
 
 
 def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> None:
@@ -206,9 +208,9 @@ def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         victim = (cluster.leader() + 1) % 3
         before = cluster[victim].id
         cluster.crash(victim)
-        platter, name = cluster.machines[victim].platter, first_log(cluster, victim)
-        middle = len(platter.seen()[name].rstrip(b"\0")) // 2
-        corrupt(platter, name, middle, platter.seen()[name][middle] ^ 0x55)
+        memory_disk, name = cluster.machines[victim].memory_disk, first_log(cluster, victim)
+        middle = len(memory_disk.seen()[name].rstrip(b"\0")) // 2
+        corrupt(memory_disk, name, middle, memory_disk.seen()[name][middle] ^ 0x55)
         cluster.restart(victim)
 
         back = cluster.machines[victim]
@@ -217,7 +219,7 @@ def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         assert "quarantined" in cluster[victim].statistics().reason
         quarantined = [n.what for n in cluster.notes if isinstance(n.what, LogQuarantined)]
         assert len(quarantined) == 1
-        assert any(name.startswith("quarantine-1-wal-") for name in platter.seen())
+        assert any(name.startswith("quarantine-1-wal-") for name in memory_disk.seen())
         await cluster.ready(60.0)
         await cluster.wait_until(
             lambda: cluster[victim].name in cluster[victim].statistics().voters, 60.0, "it votes"
@@ -233,11 +235,11 @@ def test_a_node_starts_without_its_damaged_list_of_members() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(
-            lambda: "members" in cluster.machines[1].platter.durable(), 60.0, "it was written"
+            lambda: "members" in cluster.machines[1].memory_disk.durable(), 60.0, "it was written"
         )
         cluster.crash(1)
-        platter = cluster.machines[1].platter
-        corrupt(platter, "members", 20, platter.seen()["members"][20] ^ 0x55)
+        memory_disk = cluster.machines[1].memory_disk
+        corrupt(memory_disk, "members", 20, memory_disk.seen()["members"][20] ^ 0x55)
         cluster.restart(1)
         await cluster.ready()
 

@@ -18,7 +18,7 @@ import requests
 
 from microos._admin.client import ControlClient
 from microos.errors import RemoteError
-from microos.testing._daemons import QUICK
+from microos.testing._daemons import FAST_BOOTSTRAP
 from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -81,7 +81,7 @@ def test_each_example_prints_the_expected_lines_and_ends() -> None:
     running = [
         subprocess.Popen(
             [sys.executable, "-c", RUN_ALL, str(EXAMPLES), *[*PRINTED][number::PROCESSES]],
-            env={**plain, **QUICK},
+            env={**plain, **FAST_BOOTSTRAP},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

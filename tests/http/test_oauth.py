@@ -372,7 +372,7 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
         return await asyncio.gather(*tasks)
 
     *attacker, other = asyncio.run(main())
-    assert (attacker.count(200), other) == (application.LOGINS_OF_ONE, 200)
+    assert (attacker.count(200), other) == (application.LOGINS_PER_CLIENT, 200)
     assert not logins._pending
 
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from microos.errors import MicroosError, UnavailableError
 from microos.testing import _daemons as daemons
-from microos.testing._daemons import PROGRAM, TIMEOUT, Process, eventually, free_port
+from microos.testing._daemons import EXECUTABLE, TIMEOUT, Process, eventually, free_port
 
 __all__ = ["TIMEOUT", "Process", "Processes", "eventually", "free_port"]
 
@@ -34,7 +34,7 @@ def run_node(
 ) -> subprocess.CompletedProcess[str]:
     """Run a `microos-node` that ends by itself."""
     return subprocess.run(
-        [PROGRAM, *arguments],
+        [EXECUTABLE, *arguments],
         env={**os.environ, **(environment or {})},
         text=True,
         capture_output=True,

@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 from microos._cli.commands import cli
-from microos.testing._daemons import QUICK
+from microos.testing._daemons import FAST_BOOTSTRAP
 from tests.proc.pages import BLOCK
 from tests.proc.processes import TIMEOUT, free_port
 
@@ -95,7 +95,7 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
     assert node is not None
     environment = {
         **os.environ,
-        **QUICK,
+        **FAST_BOOTSTRAP,
         "MICROOS_RAFT__DEAD_AFTER": "10",  # New nodes get a vote after a third of it.
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "MICROOS_NODE": node[1],

@@ -151,7 +151,7 @@ class Member:
     def __init__(self, id: NodeId) -> None:
         self.id = id
         self.raft: Raft | None = None
-        self.platter = Platter()
+        self.memory_disk = Platter()
         self.writing: deque[PersistBatch] = deque()
         self.applying: deque[RaftEntry] = deque()
         self.machine: list[bytes] = []
@@ -201,8 +201,8 @@ class Network:
         self.promise_checks = True
         for name in (*self.first.members(), *self.others):
             member = self.members[name] = Member(name)
-            member.platter.entries = list((logs or {}).get(name, ()))
-            member.platter.hard_state = (states or {}).get(name, HardState())
+            member.memory_disk.entries = list((logs or {}).get(name, ()))
+            member.memory_disk.hard_state = (states or {}).get(name, HardState())
             self.restart(name)
 
     def __getitem__(self, name: str) -> Member:
@@ -222,12 +222,12 @@ class Network:
     def restart(self, name: str) -> None:
         member = self[name]
         assert member.raft is None
-        mark = member.platter.mark
+        mark = member.memory_disk.mark
         begin = Configuration() if member.id in self.others else self.first
         member.raft = Raft(
             member.id,
-            RaftLog(member.platter.entries, mark, begin),
-            member.platter.hard_state,
+            RaftLog(member.memory_disk.entries, mark, begin),
+            member.memory_disk.hard_state,
             applied=mark.index if mark else Index(0),
             settings=self.settings,
             random=self.random,
@@ -240,7 +240,7 @@ class Network:
         """Stop a member. Only the first `written` of its batches in progress reach the disk."""
         member = self[name]
         for persist in list(member.writing)[:written]:
-            member.platter.write(persist)
+            member.memory_disk.write(persist)
         member.raft = None
         member.writing.clear()
         member.applying.clear()
@@ -278,7 +278,7 @@ class Network:
         if not member.writing:
             return False
         persist = member.writing.popleft()
-        member.platter.write(persist)
+        member.memory_disk.write(persist)
         if persist.snapshot is not None:
             member.applying.clear()
             mark = persist.snapshot
@@ -405,13 +405,13 @@ class Network:
             return
         term = log.term(index)
         assert term is not None
-        time = next((e.time for e in member.platter.entries if e.index == index), 0)
+        time = next((e.time for e in member.memory_disk.entries if e.index == index), 0)
         applied, *_ = log.configurations(index)
         mark = SnapshotMark(index, term, applied, time)
         first = Index(max(1, mark.index + 1 - trailing))
         self.snapshots[mark.index, mark.term] = list(member.machine)
-        member.platter.mark = mark
-        member.platter.entries = [e for e in member.platter.entries if e.index >= first]
+        member.memory_disk.mark = mark
+        member.memory_disk.entries = [e for e in member.memory_disk.entries if e.index >= first]
         member.core.compact(mark, first)
         self.turn(member)
 
@@ -450,7 +450,7 @@ class Network:
         """Check that a promise is durable before it is sent, and that each term has one vote."""
         if not self.promise_checks:
             return
-        state = member.platter.hard_state
+        state = member.memory_disk.hard_state
         if isinstance(message, VoteRequest) or (
             isinstance(message, VoteResponse) and message.granted
         ):
@@ -463,17 +463,17 @@ class Network:
             and not message.reject
             and state.term == message.term
         ):
-            assert member.platter.last_index >= message.index, "acknowledged before durable"
+            assert member.memory_disk.last_index >= message.index, "acknowledged before durable"
 
     def _check_committed(self, member: Member, entry: RaftEntry) -> None:
         """Check that all members apply the same entry at each index, after it is durable."""
         assert self.applied.setdefault(entry.index, entry) == entry, "a committed entry changed"
-        assert member.platter.last_index >= entry.index, "applied before durable"
+        assert member.memory_disk.last_index >= entry.index, "applied before durable"
 
     def _check_notes(self, member: Member, notes: Iterable[Note]) -> None:
         current = member.core.term
         assert current >= self.terms.get(member.id, 0), "a term decreased"
-        if member.platter.hard_state.term == current:
+        if member.memory_disk.hard_state.term == current:
             self.terms[member.id] = current
         for note in notes:
             if isinstance(note, BecameLeader):

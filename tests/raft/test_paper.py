@@ -114,7 +114,7 @@ def test_a_leader_makes_every_log_of_figure_7_its_own() -> None:
 
     own = leader.core.log.slice(Index(1), leader.core.log.last_index)
     assert own[:10] == logs["l"]
-    assert all(m.platter.entries == list(own) for m in network.members.values())
+    assert all(m.memory_disk.entries == list(own) for m in network.members.values())
 
 
 def test_a_voter_denies_its_vote_to_an_older_log() -> None:
@@ -159,7 +159,7 @@ def test_figure_8_an_old_entry_is_not_committed_by_counting() -> None:
             network.persist(member)
 
     assert leader.core.role is ElectionRole.LEADER
-    held = [m for m in network.members.values() if m.platter.entries[1:2] == [logs["a"][1]]]
+    held = [m for m in network.members.values() if m.memory_disk.entries[1:2] == [logs["a"][1]]]
     assert len(held) == 3
     assert leader.core.commit == 0
 
@@ -282,7 +282,7 @@ def test_arbitrary_changes_go_through_a_joint_configuration() -> None:
 
     assert leader.core.configuration.voters == ("a", "d", "e")
     assert not leader.core.configuration.outgoing
-    kinds = [e.kind for e in leader.platter.entries]
+    kinds = [e.kind for e in leader.memory_disk.entries]
     assert kinds.count(EntryKind.CONFIGURATION) == 2
 
 

@@ -454,20 +454,20 @@ def rotten(number: int) -> Outcome:
 
 async def _rotten(number: int) -> Outcome:
     chance = random.Random(f"rotten/{number}")
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     wal, _ = await WriteAheadLog.open(disk, IDENTITY, segment_bytes=SEGMENT)
     written = [entry(1, index, chance.randbytes(99)) for index in range(1, 30)]
     for item in written:
         await wal.write([persist(item, term=1, vote=ME, commit=item.index - 1)])
     await disk.close()
-    name = chance.choice([name for name in platter.seen() if name.endswith(SUFFIX)])
-    data = platter.seen()[name]
+    name = chance.choice([name for name in memory_disk.seen() if name.endswith(SUFFIX)])
+    data = memory_disk.seen()[name]
     offset = chance.randrange(len(data.rstrip(b"\0")))
-    corrupt(platter, name, offset, data[offset] ^ 1 << chance.randrange(8))
+    corrupt(memory_disk, name, offset, data[offset] ^ 1 << chance.randrange(8))
 
     try:
-        _, loaded = await WriteAheadLog.open(platter.attach(), IDENTITY, segment_bytes=SEGMENT)
+        _, loaded = await WriteAheadLog.open(memory_disk.attach(), IDENTITY, segment_bytes=SEGMENT)
     except CorruptionError:
         return Outcome(number)
     if list(loaded.entries) == written or list(loaded.entries) == written[:-1]:
@@ -603,7 +603,7 @@ class _Staged(CoresSimulation):
         if leader is not None and self.sim.now > 2 * SECOND:
             getattr(self, f"_act{self.act}")(leader)
 
-    def _is_whole(self, leader: int) -> bool:
+    def _has_converged(self, leader: int) -> bool:
         state = self._ring.state
         return len(self._inside(leader)) == len(state.members) == 5 and not state.joint()
 
@@ -631,7 +631,7 @@ class _Emptied(_Staged):
     slot = place_of(b"p0")[0]
 
     def _act0(self, leader: int) -> None:
-        if self._is_whole(leader):
+        if self._has_converged(leader):
             owners = _numbers(self._ring.state.current[self.slot])
             a, b = [n for n in owners if n != leader][:2]
             self.gone, self.act = (a, b), 1
@@ -682,7 +682,7 @@ class _Bridged(_Staged):
     until_ns = 0
 
     def _act0(self, leader: int) -> None:
-        if not self._is_whole(leader):
+        if not self._has_converged(leader):
             return
         self.part = self._cast()
         if leader != self.part[4]:

@@ -13,7 +13,7 @@ def set_disk_fault(machine: SimulatedMachine, kind: str, on: bool) -> None:
     if kind == "stall":
         machine.stalled = on
     elif kind == "full":
-        machine.platter.full = on
+        machine.memory_disk.full = on
     else:
         machine.sync_fails = on
 
@@ -22,9 +22,9 @@ def crash_disk(machine: SimulatedMachine, chance: Random) -> None:
     """Let the process lose its files; half of the time the machine loses power, too."""
     machine.sync_fails = False
     if machine.fsync_failed or chance.random() < 0.5:
-        machine.platter.crash(chance)
+        machine.memory_disk.crash(chance)
     else:
-        machine.platter.kill()
+        machine.memory_disk.kill()
 
 
 def corrupt(disk: MemoryDisk, name: str, offset: int, byte: int) -> None:

@@ -56,7 +56,7 @@ class Host(SimulatedMachine):
         super().__init__(cluster.sim, number, line)
         self.cluster = cluster
         self.id = node_id(number)
-        self.platter.before = self._before
+        self.memory_disk.before = self._before
         self.clock: HeapClock
         self.runtime: Runtime
         """Both belong to the current process."""
@@ -79,7 +79,7 @@ class Host(SimulatedMachine):
             random=self.random,
             entropy=self.random("entropy").randbytes,
             network=cast(Network, None),
-            disk=self.platter.attach(),
+            disk=self.memory_disk.attach(),
             observe=self.note,
         )
         self.silent = False

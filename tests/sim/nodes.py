@@ -212,7 +212,7 @@ class NodesSimulation(Layer):
         if machine.running or machine.has_left:
             return
         if machine.is_client:
-            machine.platter = MemoryDisk()
+            machine.memory_disk = MemoryDisk()
         machine.end_requested = trio.Event()
         machine.shall_leave = False
         process = machine.begin(self._hub)
@@ -250,7 +250,7 @@ class NodesSimulation(Layer):
                 n.cancel_scope.cancel()
         except* StorageError as group:
             self.note(machine, "process", f"StorageError {group.exceptions[0]}")
-            if not (machine.fsync_failed or machine.platter.full):
+            if not (machine.fsync_failed or machine.memory_disk.full):
                 raise
         else:
             assert machine.fsync_failed or process.gate.dead, (
@@ -377,7 +377,7 @@ class NodesSimulation(Layer):
             core = core_of(node)
             if core is not None and self.kv is not None:
                 self.kv.crashed(core.me)
-            self._checker.crashed(machine.name, node, machine.platter.seen())
+            self._checker.crashed(machine.name, node, machine.memory_disk.seen())
 
     def faulty_member(self, node: int) -> FaultyMember | None:
         machine = self.machines[node]

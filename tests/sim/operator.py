@@ -42,7 +42,7 @@ class Member(Protocol):
 
     number: int
     ip: str
-    platter: MemoryDisk
+    memory_disk: MemoryDisk
     node: Node | None
     is_client: bool
     has_left: bool
@@ -107,7 +107,7 @@ class Operator:
         if machine.has_left:
             self._sim.sometimes("operator.add")
             machine.has_left = False
-            machine.platter = MemoryDisk()
+            machine.memory_disk = MemoryDisk()
             self._cluster.start(number)
             return
         steps = ["restart", "kill", "move"]

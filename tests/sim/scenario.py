@@ -42,7 +42,7 @@ class Cluster(engine.Cluster):
         super().__init__(nodes, **options)
         self.sim, self.machines, self.departed = self._sim, self._machines, self._departed
         self.rules, self.hub, self.seeds = self._rules, self._hub, self._seeds
-        self.zones, self.is_whole = self._zones, self._is_whole
+        self.zones, self.is_whole = self._zones, self._has_converged
         self.notes: list[Note] = []
         self.checks = ClusterChecks(self.sim, self.settings.gossip, self.machines, self.departed)
 

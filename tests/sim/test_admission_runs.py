@@ -47,7 +47,7 @@ class Simulation:
             try:
                 await machine.live(process)
             except UnavailableError:
-                machine.platter.kill()
+                machine.memory_disk.kill()
                 self._cluster.sim.after(10**9, lambda: self.restart(number))
 
         assert self._cluster._nursery is not None

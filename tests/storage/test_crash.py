@@ -43,10 +43,12 @@ class PowerLossAfter:
             raise PowerLoss
 
 
-async def run(platter: MemoryDisk, steps: list[Step], power_loss: PowerLossAfter) -> list[State]:
+async def run(
+    memory_disk: MemoryDisk, steps: list[Step], power_loss: PowerLossAfter
+) -> list[State]:
     """Perform the steps until power is lost; return the states that recovery may find."""
-    platter.before = power_loss
-    disk = platter.attach()
+    memory_disk.before = power_loss
+    disk = memory_disk.attach()
     legal = [State()]
     try:
         wal, _ = await opened(disk)
@@ -57,12 +59,12 @@ async def run(platter: MemoryDisk, steps: list[Step], power_loss: PowerLossAfter
         await wal.close()
     except PowerLoss:
         pass
-    platter.before = None
+    memory_disk.before = None
     return legal
 
 
-async def recovered(platter: MemoryDisk, legal: list[State]) -> State:
-    disk = platter.attach()
+async def recovered(memory_disk: MemoryDisk, legal: list[State]) -> State:
+    disk = memory_disk.attach()
     wal, loaded = await opened(disk)
     wal.check()
     await assert_legal(disk, loaded, legal)
@@ -79,13 +81,13 @@ async def test_power_loss_at_any_operation_preserves_acknowledged_state(seed: in
 
     for operation_index in range((1 << 30) - counter.remaining):
         for variant in range(2):
-            platter = MemoryDisk()
-            legal = await run(platter, steps, PowerLossAfter(operation_index))
-            platter.crash(random.Random(f"{operation_index}/{variant}"))
-            found = await recovered(platter, legal)
-            platter.crash(random.Random(variant))
+            memory_disk = MemoryDisk()
+            legal = await run(memory_disk, steps, PowerLossAfter(operation_index))
+            memory_disk.crash(random.Random(f"{operation_index}/{variant}"))
+            found = await recovered(memory_disk, legal)
+            memory_disk.crash(random.Random(variant))
             # The recovered state is durable, and a second recovery returns the same.
-            assert await recovered(platter, [found]) == found
+            assert await recovered(memory_disk, [found]) == found
 
 
 @pytest.mark.prop
@@ -93,39 +95,39 @@ async def test_power_loss_at_any_operation_preserves_acknowledged_state(seed: in
 async def test_power_loss_during_recovery_preserves_acknowledged_state(seed: int) -> None:
     generator = random.Random(seed)
     steps = history(generator, 15)
-    platter = MemoryDisk()
-    legal = await run(platter, steps, PowerLossAfter(generator.randrange(120)))
-    platter.crash(generator)
+    memory_disk = MemoryDisk()
+    legal = await run(memory_disk, steps, PowerLossAfter(generator.randrange(120)))
+    memory_disk.crash(generator)
 
     for operation_index in range(12):
-        platter.before = PowerLossAfter(operation_index)
+        memory_disk.before = PowerLossAfter(operation_index)
         try:
-            await recovered(platter, legal)
+            await recovered(memory_disk, legal)
         except PowerLoss:
-            platter.crash(generator)
-    platter.before = None
-    platter.kill()
+            memory_disk.crash(generator)
+    memory_disk.before = None
+    memory_disk.kill()
 
-    await recovered(platter, legal)
+    await recovered(memory_disk, legal)
 
 
 @pytest.mark.seeds(20)
 async def test_changed_files_are_damaged_or_have_an_earlier_state(seed: int) -> None:
     """Only the end of the log may be missing after a change, because it may be torn."""
     generator = random.Random(seed)
-    platter = MemoryDisk()
-    disk, states = platter.attach(), [State()]
+    memory_disk = MemoryDisk()
+    disk, states = memory_disk.attach(), [State()]
     wal, _ = await opened(disk)
     for step in history(generator, 15):
         states.append(state_after(states[-1], step))
         await perform(wal, disk, step)
     await wal.close()
-    files = platter.durable()
+    files = memory_disk.durable()
     for _ in range(10):
         name = generator.choice(list(files))
-        platter.restore({**files, name: changed(generator, files[name])})
+        memory_disk.restore({**files, name: changed(generator, files[name])})
         with suppress(CorruptionError):
-            await recovered(platter, states)
+            await recovered(memory_disk, states)
 
 
 class TearAt(random.Random):
@@ -147,26 +149,26 @@ class TearAt(random.Random):
 
 @pytest.mark.parametrize("byte", range(0, 512, 3))
 async def test_power_loss_while_repairing_a_torn_end_is_not_damage(byte: int) -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1)])
-    files = platter.durable()
+    files = memory_disk.durable()
     name = segment_name(1)
     used = len(files[name].rstrip(b"\0"))
     await wal.write([persist(entry(1, 2, b"x" * 90), term=1)])
-    torn = platter.durable()[name][: used + 80].ljust(len(files[name]), b"\0")
-    platter.restore({name: torn})
+    torn = memory_disk.durable()[name][: used + 80].ljust(len(files[name]), b"\0")
+    memory_disk.restore({name: torn})
 
     for operation_index in range(12):
-        platter.before = PowerLossAfter(operation_index)
+        memory_disk.before = PowerLossAfter(operation_index)
         try:
-            await opened(platter.attach())
-            platter.kill()
+            await opened(memory_disk.attach())
+            memory_disk.kill()
         except PowerLoss:
-            platter.crash(TearAt(byte))
-    platter.before = None
-    platter.kill()
-    _, loaded = await opened(platter.attach())
+            memory_disk.crash(TearAt(byte))
+    memory_disk.before = None
+    memory_disk.kill()
+    _, loaded = await opened(memory_disk.attach())
 
     assert loaded.entries == (entry(1, 1),)
 
@@ -175,12 +177,12 @@ async def test_power_loss_while_repairing_a_torn_end_is_not_damage(byte: int) ->
 @pytest.mark.seeds(12)
 async def test_log_survives_repeated_crashes(seed: int) -> None:
     generator = random.Random(seed)
-    platter = MemoryDisk()
+    memory_disk = MemoryDisk()
     state = State()
 
     for _ in range(12):
-        platter.before = PowerLossAfter(generator.randrange(60))
-        disk = platter.attach()
+        memory_disk.before = PowerLossAfter(generator.randrange(60))
+        disk = memory_disk.attach()
         legal = [state]
         try:
             wal, loaded = await opened(disk)
@@ -191,6 +193,6 @@ async def test_log_survives_repeated_crashes(seed: int) -> None:
                 legal = legal[-1:]
         except PowerLoss:
             pass
-        platter.before = None
-        platter.crash(generator)
-        state = await recovered(platter, legal)
+        memory_disk.before = None
+        memory_disk.crash(generator)
+        state = await recovered(memory_disk, legal)

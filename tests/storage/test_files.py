@@ -40,16 +40,16 @@ async def test_small_file_round_trips() -> None:
 
 
 async def test_any_changed_byte_is_detected() -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     await write_small(disk, "members", b"content")
-    data = platter.durable()["members"]
+    data = memory_disk.durable()["members"]
 
     for offset in range(len(data)):
-        corrupt(platter, "members", offset, data[offset] ^ 4)
+        corrupt(memory_disk, "members", offset, data[offset] ^ 4)
         with pytest.raises(CorruptionError, match="members"):
             await read_small(disk, "members")
-        corrupt(platter, "members", offset, data[offset])
+        corrupt(memory_disk, "members", offset, data[offset])
 
     assert await read_small(disk, "members") == b"content"
 
@@ -57,26 +57,26 @@ async def test_any_changed_byte_is_detected() -> None:
 async def test_power_loss_leaves_the_old_or_the_new_file() -> None:
     for operation_index in range(8):
         for variant in range(10):
-            platter = MemoryDisk()
-            await write_small(platter.attach(), "members", b"old")
-            platter.before = PowerLossAfter(operation_index)
+            memory_disk = MemoryDisk()
+            await write_small(memory_disk.attach(), "members", b"old")
+            memory_disk.before = PowerLossAfter(operation_index)
             allowed = [b"old", b"new"]
-            platter.kill()
+            memory_disk.kill()
             try:
-                await write_small(platter.attach(), "members", b"new")
+                await write_small(memory_disk.attach(), "members", b"new")
                 allowed = [b"new"]
             except PowerLoss:
                 pass
-            platter.before = None
-            platter.crash(random.Random(f"{operation_index}/{variant}"))
-            assert await read_small(platter.attach(), "members") in allowed
+            memory_disk.before = None
+            memory_disk.crash(random.Random(f"{operation_index}/{variant}"))
+            assert await read_small(memory_disk.attach(), "members") in allowed
 
 
 async def test_full_disk_preserves_the_old_file() -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     await write_small(disk, "members", b"old")
-    platter.full = True
+    memory_disk.full = True
 
     with pytest.raises(StorageError) as caught:
         await write_small(disk, "members", b"new")
@@ -114,11 +114,11 @@ async def test_invalid_identity_is_rejected(content: bytes, reason: str) -> None
 
 
 async def test_quarantines_are_numbered() -> None:
-    platter = MemoryDisk()
+    memory_disk = MemoryDisk()
 
     for number in (1, 2, 3):
-        platter.restore({**platter.durable(), **LOGS})
-        disk = platter.attach()
+        memory_disk.restore({**memory_disk.durable(), **LOGS})
+        disk = memory_disk.attach()
         assert await quarantine(disk) == number
         await save_identity(disk, IDENTITY)
 
@@ -130,22 +130,22 @@ async def test_quarantines_are_numbered() -> None:
 async def test_quarantine_ends_only_with_a_new_identity() -> None:
     new = DirectoryIdentity(node_id=OTHER)
     for operation_index in range(20):
-        platter = MemoryDisk()
-        platter.restore(LOGS)
-        await save_identity(platter.attach(), IDENTITY)
-        platter.kill()
-        platter.before = PowerLossAfter(operation_index)
+        memory_disk = MemoryDisk()
+        memory_disk.restore(LOGS)
+        await save_identity(memory_disk.attach(), IDENTITY)
+        memory_disk.kill()
+        memory_disk.before = PowerLossAfter(operation_index)
         begun = True
         try:
-            disk = platter.attach()
+            disk = memory_disk.attach()
             await quarantine(disk)
             await save_identity(disk, new)
         except PowerLoss:
             pass
-        platter.before = None
-        platter.crash(random.Random(operation_index))
+        memory_disk.before = None
+        memory_disk.crash(random.Random(operation_index))
 
-        disk = platter.attach()
+        disk = memory_disk.attach()
         begun = await is_quarantined(disk)
         untouched = LOGS.keys() <= set(await disk.names())
         # While the old identity exists, renamed logs imply that the marker exists.

@@ -14,8 +14,8 @@ from microos.errors import StorageError
 from tests.sim.disk_faults import corrupt
 
 
-async def write_file(platter: MemoryDisk, data: bytes) -> None:
-    disk = platter.attach()
+async def write_file(memory_disk: MemoryDisk, data: bytes) -> None:
+    disk = memory_disk.attach()
     file = await disk.open("a", create=True)
     await file.write([data], 0, sync=True)
     await disk.sync()
@@ -24,13 +24,13 @@ async def write_file(platter: MemoryDisk, data: bytes) -> None:
 
 async def test_synced_data_survives_every_crash() -> None:
     for seed in range(20):
-        platter = MemoryDisk()
-        await write_file(platter, b"x" * 1000)
+        memory_disk = MemoryDisk()
+        await write_file(memory_disk, b"x" * 1000)
 
-        platter.crash(random.Random(seed))
+        memory_disk.crash(random.Random(seed))
 
-        assert platter.durable() == {"a": b"x" * 1000} == platter.seen()
-        platter.check()
+        assert memory_disk.durable() == {"a": b"x" * 1000} == memory_disk.seen()
+        memory_disk.check()
 
 
 @settings(max_examples=50, deadline=None)
@@ -38,14 +38,14 @@ async def test_synced_data_survives_every_crash() -> None:
 async def test_torn_write_leaves_only_old_new_or_zero_bytes(
     seed: int, offset: int, size: int
 ) -> None:
-    platter = MemoryDisk()
-    await write_file(platter, b"o" * 2000)
-    file = await platter.attach().open("a")
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, b"o" * 2000)
+    file = await memory_disk.attach().open("a")
     await file.write([b"n" * size], offset)
 
-    platter.crash(random.Random(seed))
+    memory_disk.crash(random.Random(seed))
 
-    found = platter.durable()["a"]
+    found = memory_disk.durable()["a"]
     assert set(found[offset : offset + size]) <= {*b"on\0"}
     assert found[:offset] == b"o" * offset
     assert found[offset + size :] == b"o" * (2000 - offset - size)
@@ -54,12 +54,12 @@ async def test_torn_write_leaves_only_old_new_or_zero_bytes(
 async def test_every_outcome_of_an_unsynced_write_occurs() -> None:
     outcomes: dict[str, None] = {}
     for seed in range(200):
-        platter = MemoryDisk()
-        await write_file(platter, bytes(1536))
-        file = await platter.attach().open("a")
+        memory_disk = MemoryDisk()
+        await write_file(memory_disk, bytes(1536))
+        file = await memory_disk.attach().open("a")
         await file.write([b"n" * 1536], 0)
-        platter.crash(random.Random(seed))
-        found = platter.durable()["a"]
+        memory_disk.crash(random.Random(seed))
+        found = memory_disk.durable()["a"]
         kept = len(found) - found.count(0)
         whole = [found[at : at + 512].count(0) in (0, 512) for at in range(0, 1536, 512)]
         outcomes["none" if not kept else "all" if kept == 1536 else f"sectors {all(whole)}"] = None
@@ -70,41 +70,41 @@ async def test_every_outcome_of_an_unsynced_write_occurs() -> None:
 async def test_renames_are_durable_only_after_a_directory_sync() -> None:
     outcomes: dict[tuple[str, ...], None] = {}
     for seed in range(50):
-        platter = MemoryDisk()
-        await write_file(platter, b"x")
-        disk = platter.attach()
+        memory_disk = MemoryDisk()
+        await write_file(memory_disk, b"x")
+        disk = memory_disk.attach()
         await disk.rename("a", "b")
-        platter.crash(random.Random(seed))
-        outcomes[tuple(platter.durable())] = None
+        memory_disk.crash(random.Random(seed))
+        outcomes[tuple(memory_disk.durable())] = None
 
     assert sorted(outcomes) == [("a",), ("b",)]
 
 
 async def test_data_of_a_failed_sync_never_becomes_durable() -> None:
-    platter = MemoryDisk()
-    await write_file(platter, bytes(4))
-    file = await platter.attach().open("a")
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, bytes(4))
+    file = await memory_disk.attach().open("a")
 
     async def fail(operation: str, _: str) -> None:
         if operation == "sync":
             raise OSError(errno.EIO, "bad sector")
 
-    platter.before = fail
+    memory_disk.before = fail
     with pytest.raises(OSError, match="bad sector"):
         await file.write([b"lost"], 0, sync=True)
-    platter.before = None
+    memory_disk.before = None
     await file.sync()
 
     assert await file.read(0, 4) == b"lost"
-    assert platter.durable()["a"] == bytes(4)
+    assert memory_disk.durable()["a"] == bytes(4)
 
 
 async def test_full_disk_refuses_only_growth() -> None:
-    platter = MemoryDisk()
-    await write_file(platter, bytes(4))
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, bytes(4))
+    disk = memory_disk.attach()
     file = await disk.open("a")
-    platter.full = True
+    memory_disk.full = True
 
     await file.write([b"abcd"], 0, sync=True)
     for grow in (file.write([b"e"], 4), file.resize(9, allocate=True)):
@@ -113,15 +113,15 @@ async def test_full_disk_refuses_only_growth() -> None:
     with pytest.raises(OSError, match="no space"):
         await disk.open("b", create=True)
 
-    assert platter.durable() == {"a": b"abcd"}
+    assert memory_disk.durable() == {"a": b"abcd"}
 
 
 async def test_disk_refuses_writes_beyond_its_capacity() -> None:
-    platter = MemoryDisk()
-    await write_file(platter, bytes(4))
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, bytes(4))
+    disk = memory_disk.attach()
     file = await disk.open("a")
-    platter.capacity = 8
+    memory_disk.capacity = 8
 
     await file.write([b"abcd"], 3, sync=True)
     with pytest.raises(OSError, match="no space"):
@@ -132,48 +132,48 @@ async def test_disk_refuses_writes_beyond_its_capacity() -> None:
 
 
 async def test_process_cannot_change_the_disk_after_a_crash() -> None:
-    platter = MemoryDisk()
-    await write_file(platter, b"x")
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, b"x")
+    disk = memory_disk.attach()
     file = await disk.open("a")
 
     async def crash(operation: str, _: str) -> None:
-        platter.crash(random.Random(0))
+        memory_disk.crash(random.Random(0))
 
-    platter.before = crash
+    memory_disk.before = crash
     with pytest.raises(OSError, match="process has ended"):
         await file.write([b"y"], 0, sync=True)
-    platter.before = None
+    memory_disk.before = None
     with pytest.raises(OSError, match="process has ended"):
         await disk.names()
 
-    assert platter.durable() == {"a": b"x"}
+    assert memory_disk.durable() == {"a": b"x"}
 
 
 async def test_writes_of_a_killed_process_stay_visible() -> None:
-    platter = MemoryDisk()
-    await write_file(platter, b"x")
-    file = await platter.attach().open("a")
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, b"x")
+    file = await memory_disk.attach().open("a")
     await file.write([b"y"], 0)
 
-    platter.kill()
+    memory_disk.kill()
 
-    assert platter.seen() == {"a": b"y"}
-    assert platter.durable() == {"a": b"x"}
+    assert memory_disk.seen() == {"a": b"y"}
+    assert memory_disk.durable() == {"a": b"x"}
 
 
 async def test_disk_has_one_process_at_a_time() -> None:
-    platter = MemoryDisk()
-    platter.attach()
+    memory_disk = MemoryDisk()
+    memory_disk.attach()
 
     with pytest.raises(StorageError, match="in use"):
-        platter.attach()
+        memory_disk.attach()
 
 
 async def test_corruption_is_durable() -> None:
-    platter = MemoryDisk()
-    await write_file(platter, b"abc")
+    memory_disk = MemoryDisk()
+    await write_file(memory_disk, b"abc")
 
-    corrupt(platter, "a", 1, 0x21)
+    corrupt(memory_disk, "a", 1, 0x21)
 
-    assert platter.durable() == {"a": b"a!c"} == platter.seen()
+    assert memory_disk.durable() == {"a": b"a!c"} == memory_disk.seen()

@@ -64,15 +64,15 @@ def test_torn_batch_is_read_completely_or_not_at_all(
 
 def torn_write(data: bytes, offset: int, written: bytes, seed: int) -> bytes:
     """Return the file after power loss during one write, as `MemoryDisk` simulates it."""
-    platter = MemoryDisk()
-    platter.restore({"a": data})
-    write = platter.attach().open("a")
+    memory_disk = MemoryDisk()
+    memory_disk.restore({"a": data})
+    write = memory_disk.attach().open("a")
     with pytest.raises(StopIteration) as opened:
         write.send(None)
     with pytest.raises(StopIteration):
         opened.value.value.write([written], offset).send(None)
-    platter.crash(random.Random(seed))
-    return platter.durable()["a"]
+    memory_disk.crash(random.Random(seed))
+    return memory_disk.durable()["a"]
 
 
 @pytest.mark.prop

@@ -120,34 +120,34 @@ async def test_snapshot_with_another_mark_is_damage() -> None:
 async def test_power_loss_leaves_no_partial_snapshot() -> None:
     for operation_index in range(8):
         for variant in range(10):
-            platter = MemoryDisk()
-            platter.before = PowerLossAfter(operation_index)
+            memory_disk = MemoryDisk()
+            memory_disk.before = PowerLossAfter(operation_index)
             done = False
             try:
-                await write_snapshot(platter.attach(), MARK, CHUNKS)
+                await write_snapshot(memory_disk.attach(), MARK, CHUNKS)
                 done = True
             except PowerLoss:
                 pass
-            platter.before = None
-            platter.crash(random.Random(f"{operation_index}/{variant}"))
-            disk = platter.attach()
+            memory_disk.before = None
+            memory_disk.crash(random.Random(f"{operation_index}/{variant}"))
+            disk = memory_disk.attach()
             exists = snapshot_name(MARK) in await disk.names()
             assert exists or not done
             assert not exists or await read_snapshot(disk, MARK) == CHUNKS
 
 
 async def test_full_disk_preserves_the_old_snapshot_and_removes_the_partial_one() -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     await write_snapshot(disk, MARK, CHUNKS)
-    files = platter.seen()
-    platter.capacity = sum(map(len, files.values())) + 20
+    files = memory_disk.seen()
+    memory_disk.capacity = sum(map(len, files.values())) + 20
 
     with pytest.raises(StorageError) as caught:
         await write_snapshot(disk, mark_of(10, 3), CHUNKS)
 
     assert caught.value.reason == "full"
-    assert platter.seen() == files
+    assert memory_disk.seen() == files
 
 
 async def test_drop_older_preserves_newer_snapshots() -> None:

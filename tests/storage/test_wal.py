@@ -41,8 +41,8 @@ from tests.storage.history import (
 class FailingOperations:
     """Counts disk operations, and fails those in `errors`."""
 
-    def __init__(self, platter: MemoryDisk) -> None:
-        platter.before = self
+    def __init__(self, memory_disk: MemoryDisk) -> None:
+        memory_disk.before = self
         self.counts: dict[str, int] = {}
         self.errors: dict[str, int] = {}
 
@@ -52,32 +52,32 @@ class FailingOperations:
             raise OSError(self.errors[operation], "refused")
 
 
-async def restarted(platter: MemoryDisk) -> State:
-    platter.before = None
-    platter.kill()
-    disk = platter.attach()
+async def restarted(memory_disk: MemoryDisk) -> State:
+    memory_disk.before = None
+    memory_disk.kill()
+    disk = memory_disk.attach()
     _, loaded = await opened(disk)
     await disk.close()
     return state_of(loaded)
 
 
-def segments_of(platter: MemoryDisk) -> int:
-    return sum(name.endswith(".wal") for name in platter.seen())
+def segments_of(memory_disk: MemoryDisk) -> int:
+    return sum(name.endswith(".wal") for name in memory_disk.seen())
 
 
 async def test_new_log_is_empty() -> None:
-    platter = MemoryDisk()
+    memory_disk = MemoryDisk()
 
-    _, loaded = await opened(platter.attach())
+    _, loaded = await opened(memory_disk.attach())
 
     assert state_of(loaded) == State()
-    assert segments_of(platter) == 1
+    assert segments_of(memory_disk) == 1
 
 
 async def test_batches_are_joined_into_one_sync() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    hook = FailingOperations(platter)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    hook = FailingOperations(memory_disk)
 
     await wal.write([persist(entry(1, i), term=1) for i in range(1, 9)])
 
@@ -85,55 +85,55 @@ async def test_batches_are_joined_into_one_sync() -> None:
 
 
 async def test_commit_index_is_written_with_the_next_batch() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1)])
-    hook = FailingOperations(platter)
+    hook = FailingOperations(memory_disk)
 
     await wal.write([persist(term=1, commit=1)])
     assert hook.counts == {}
     await wal.write([persist(entry(1, 2), term=1, commit=1)])
 
-    assert (await restarted(platter)).hard_state.commit == 1
+    assert (await restarted(memory_disk)).hard_state.commit == 1
 
 
 async def test_vote_is_never_removed_within_a_term() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
 
     for vote in ("", OTHER, ""):
         await wal.write([persist(term=7, vote=vote)])
 
-    assert (await restarted(platter)).hard_state.vote == OTHER
+    assert (await restarted(memory_disk)).hard_state.vote == OTHER
 
 
 async def test_close_writes_the_pending_commit_index() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1)])
     await wal.write([persist(term=1, commit=1)])
 
     await wal.close()
 
-    assert (await restarted(platter)).hard_state.commit == 1
+    assert (await restarted(memory_disk)).hard_state.commit == 1
     with pytest.raises(StorageError, match="closed"):
         await wal.write([])
 
 
 async def test_batch_larger_than_a_segment_gets_a_larger_segment() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
     big = entry(1, 1, bytes(range(256)) * 40)
 
     await wal.write([persist(big, term=1)])
     await wal.write([persist(entry(1, 2), term=1)])
 
-    assert (await restarted(platter)).entries == (big, entry(1, 2))
+    assert (await restarted(memory_disk)).entries == (big, entry(1, 2))
 
 
 async def test_compaction_limits_the_number_of_segments() -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     wal, _ = await opened(disk)
 
     for index in range(1, 400):
@@ -143,21 +143,21 @@ async def test_compaction_limits_the_number_of_segments() -> None:
             await write_snapshot(disk, mark, [b"state"])
             await wal.compact(mark)
 
-    assert segments_of(platter) <= 3
-    _, loaded = await reopened(platter)
+    assert segments_of(memory_disk) <= 3
+    _, loaded = await reopened(memory_disk)
     assert loaded.entries[0].index <= 381
     assert loaded.entries[-1].index == 399
 
 
-async def reopened(platter: MemoryDisk) -> tuple[WriteAheadLog, RecoveredLog]:
-    platter.before = None
-    platter.kill()
-    return await opened(platter.attach())
+async def reopened(memory_disk: MemoryDisk) -> tuple[WriteAheadLog, RecoveredLog]:
+    memory_disk.before = None
+    memory_disk.kill()
+    return await opened(memory_disk.attach())
 
 
 async def test_received_snapshot_replaces_all_older_segments() -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     wal, _ = await opened(disk)
     for index in range(1, 60):
         await wal.write([persist(entry(1, index, bytes(50)), term=1)])
@@ -166,13 +166,15 @@ async def test_received_snapshot_replaces_all_older_segments() -> None:
 
     await wal.compact(mark)
 
-    assert segments_of(platter) == 1
-    assert await restarted(platter) == State(HardState(Term(2), NodeId(""), Index(20)), (), mark)
+    assert segments_of(memory_disk) == 1
+    assert await restarted(memory_disk) == State(
+        HardState(Term(2), NodeId(""), Index(20)), (), mark
+    )
 
 
 async def test_snapshot_ahead_of_the_log_discards_the_log() -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     wal, _ = await opened(disk)
     await wal.write([persist(*(entry(1, i) for i in range(1, 9)), term=2)])
     mark = mark_of(5, 2)
@@ -180,16 +182,16 @@ async def test_snapshot_ahead_of_the_log_discards_the_log() -> None:
 
     await wal.compact(mark)
 
-    assert await restarted(platter) == State(HardState(Term(2), NodeId(""), Index(5)), (), mark)
+    assert await restarted(memory_disk) == State(HardState(Term(2), NodeId(""), Index(5)), (), mark)
 
 
 async def test_commit_index_beyond_the_log_is_reduced() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1, commit=9)])
 
-    platter.kill()
-    _, loaded = await opened(platter.attach())
+    memory_disk.kill()
+    _, loaded = await opened(memory_disk.attach())
 
     assert loaded.hard_state.commit == 1
 
@@ -197,9 +199,9 @@ async def test_commit_index_beyond_the_log_is_reduced() -> None:
 # A full disk.
 
 
-async def fill_disk(platter: MemoryDisk, wal: WriteAheadLog) -> State:
+async def fill_disk(memory_disk: MemoryDisk, wal: WriteAheadLog) -> State:
     """Fill the disk and the current segment; return the acknowledged state."""
-    platter.full = True
+    memory_disk.full = True
     state = State()
     while True:
         step = Write((persist(entry(1, state.last + 1, bytes(99)), term=1),))
@@ -212,54 +214,54 @@ async def fill_disk(platter: MemoryDisk, wal: WriteAheadLog) -> State:
 
 
 async def test_full_disk_accepts_votes() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    state = await fill_disk(platter, wal)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    state = await fill_disk(memory_disk, wal)
 
     await wal.write([persist(term=2, vote=OTHER)])
 
-    found = await restarted(platter)
+    found = await restarted(memory_disk)
     assert found.entries == state.entries
     assert found.hard_state == HardState(Term(2), OTHER, Index(0))
 
 
 async def test_refused_batches_can_be_retried() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    state = await fill_disk(platter, wal)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    state = await fill_disk(memory_disk, wal)
     await wal.write([persist(term=7, vote=OTHER)])
     refused = persist(entry(1, state.last + 1, bytes(99)), term=1)
 
     for _ in range(3):
         with pytest.raises(StorageError, match="full"):
             await wal.write([refused, persist(term=7, vote=OTHER)])
-    platter.full = False
+    memory_disk.full = False
     await wal.write([refused])
     await wal.write([persist(term=7)])
 
-    found = await restarted(platter)
+    found = await restarted(memory_disk)
     assert found.last == state.last + 1
     assert (found.hard_state.term, found.hard_state.vote) == (7, OTHER)
 
 
 async def test_vote_on_a_full_disk_does_not_commit_refused_entries() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    await fill_disk(platter, wal)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    await fill_disk(memory_disk, wal)
     with pytest.raises(StorageError, match="full"):
         await wal.write([persist(entry(2, 1, bytes(99)), term=2, commit=1)])
 
     await wal.write([persist(term=3, commit=1)])
 
     # The old entry 1 is still in the log. Only the refused one was committed.
-    found = await restarted(platter)
+    found = await restarted(memory_disk)
     assert found.hard_state == HardState(Term(3), NodeId(""), Index(0))
 
 
 async def test_votes_are_refused_once_the_reserve_is_full() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    await fill_disk(platter, wal)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    await fill_disk(memory_disk, wal)
     written = 1
 
     for term in range(2, 100):
@@ -268,15 +270,15 @@ async def test_votes_are_refused_once_the_reserve_is_full() -> None:
             written = term
 
     assert 3 < written < 20
-    assert (await restarted(platter)).hard_state.term == written
+    assert (await restarted(memory_disk)).hard_state.term == written
 
 
 async def test_log_is_recovered_from_a_full_disk() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    state = await fill_disk(platter, wal)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    state = await fill_disk(memory_disk, wal)
 
-    found = await restarted(platter)
+    found = await restarted(memory_disk)
 
     assert found == state
 
@@ -286,9 +288,9 @@ async def test_log_is_recovered_from_a_full_disk() -> None:
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
 async def test_failed_operations_are_not_retried(operation: str) -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    hook = FailingOperations(platter)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    hook = FailingOperations(memory_disk)
     hook.errors = {operation: errno.EIO}
     with pytest.raises(StorageError) as caught:
         await wal.write([persist(entry(1, 1), term=1)])
@@ -305,9 +307,9 @@ async def test_failed_operations_are_not_retried(operation: str) -> None:
 
 
 async def test_too_many_open_files_are_temporary() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    hook = FailingOperations(platter)
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    hook = FailingOperations(memory_disk)
     big = [persist(entry(1, n, b"x" * 3000), term=1) for n in range(1, 4)]
 
     hook.errors = {"open": errno.EMFILE}
@@ -321,9 +323,9 @@ async def test_too_many_open_files_are_temporary() -> None:
 
 
 async def test_enospc_in_allocated_space_is_permanent() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    FailingOperations(platter).errors = {"write": errno.ENOSPC}
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    FailingOperations(memory_disk).errors = {"write": errno.ENOSPC}
 
     with pytest.raises(StorageError) as caught:
         await wal.write([persist(entry(1, 1), term=1)])
@@ -332,20 +334,20 @@ async def test_enospc_in_allocated_space_is_permanent() -> None:
 
 
 async def test_cancelled_write_closes_the_log() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
 
     async def hang(operation: str, name: str) -> None:
         await trio.sleep_forever()
 
-    platter.before = hang
+    memory_disk.before = hang
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wal.write, [persist(entry(1, 1), term=1)])
             await trio.testing.wait_all_tasks_blocked()
             scope.cancel()
 
-    platter.before = None
+    memory_disk.before = None
     with pytest.raises(StorageError, match="interrupted"):
         await wal.write([])
 
@@ -355,8 +357,8 @@ async def test_cancelled_write_closes_the_log() -> None:
 @pytest.mark.parametrize("operation", ["write", "sync", "syncdir", "rename", "resize"])
 async def test_state_recovered_after_a_failed_sync_is_durable(seed: int, operation: str) -> None:
     generator = random.Random(seed)
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     wal, _ = await opened(disk)
     legal = [State()]
     remaining = generator.randrange(12)
@@ -367,7 +369,7 @@ async def test_state_recovered_after_a_failed_sync_is_durable(seed: int, operati
         if remaining < 0 and found == operation:
             raise OSError(errno.EIO, "bad sector")
 
-    platter.before = fail
+    memory_disk.before = fail
     try:
         for step in history(generator, 40):
             legal = [legal[-1], state_after(legal[-1], step)]
@@ -375,10 +377,10 @@ async def test_state_recovered_after_a_failed_sync_is_durable(seed: int, operati
             legal = legal[-1:]
     except StorageError:
         pass
-    platter.before = None
+    memory_disk.before = None
 
-    platter.kill()  # The page cache survives, including data that no sync will ever write.
-    disk = platter.attach()
+    memory_disk.kill()  # The page cache survives, including data that no sync will ever write.
+    disk = memory_disk.attach()
     wal, seen = await opened(disk)
     await assert_legal(disk, seen, legal)
     state = state_of(seen)
@@ -387,63 +389,63 @@ async def test_state_recovered_after_a_failed_sync_is_durable(seed: int, operati
         step = Write((persist(term=known.term + 1, vote=ME, commit=known.commit),))
         await perform(wal, disk, step)
         state = state_after(state, step)
-    platter.crash(generator)
-    disk = platter.attach()
+    memory_disk.crash(generator)
+    disk = memory_disk.attach()
     _, durable = await opened(disk)
     await assert_legal(disk, durable, [state])
 
 
 @pytest.mark.seeds(8)
 async def test_segment_visible_after_a_failed_directory_sync_is_kept(seed: int) -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
-    FailingOperations(platter).errors = {"syncdir": errno.EIO}
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
+    FailingOperations(memory_disk).errors = {"syncdir": errno.EIO}
     with suppress(StorageError):
         for index in range(1, 100):
             await wal.write([persist(entry(1, index, bytes(99)), term=1)])
-    platter.before = None
-    platter.kill()
+    memory_disk.before = None
+    memory_disk.kill()
 
-    wal, _ = await opened(platter.attach())
+    wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(term=2, vote=ME)])
-    platter.crash(random.Random(seed))
+    memory_disk.crash(random.Random(seed))
 
-    assert len([n for n in platter.seen() if n.endswith(".wal")]) == 2
-    assert (await restarted(platter)).hard_state.vote == ME
+    assert len([n for n in memory_disk.seen() if n.endswith(".wal")]) == 2
+    assert (await restarted(memory_disk)).hard_state.vote == ME
 
 
 # A corrupted disk.
 
 
-async def write_segments(platter: MemoryDisk) -> None:
+async def write_segments(memory_disk: MemoryDisk) -> None:
     """Write a log with at least three segments."""
-    disk = platter.attach()
+    disk = memory_disk.attach()
     wal, _ = await opened(disk)
     for index in range(1, 30):
         data = random.Random(index).randbytes(99)
         await wal.write([persist(entry(1, index, data), term=1, vote=ME, commit=index - 1)])
-    assert segments_of(platter) >= 3
+    assert segments_of(memory_disk) >= 3
     await disk.close()
 
 
 @pytest.mark.prop
 async def test_corrupted_byte_is_detected_or_harmless() -> None:
-    platter = MemoryDisk()
-    await write_segments(platter)
-    files = platter.durable()
-    _, whole = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    await write_segments(memory_disk)
+    files = memory_disk.durable()
+    _, whole = await opened(memory_disk.attach())
     generator = random.Random(0)
     damaged = harmless = 0
 
     for name, data in files.items():
         for offset in range(0, len(data), 7):
-            platter = copy_of(files)
-            corrupt(platter, name, offset, data[offset] ^ 1 << generator.randrange(8))
+            memory_disk = copy_of(files)
+            corrupt(memory_disk, name, offset, data[offset] ^ 1 << generator.randrange(8))
             try:
-                _, found = await opened(platter.attach())
+                _, found = await opened(memory_disk.attach())
             except CorruptionError:
                 damaged += 1
-                assert platter.durable()[name][:offset] == data[:offset]
+                assert memory_disk.durable()[name][:offset] == data[:offset]
             else:
                 harmless += 1
                 assert state_of(found) == state_of(whole)
@@ -452,15 +454,15 @@ async def test_corrupted_byte_is_detected_or_harmless() -> None:
 
 
 def copy_of(files: dict[str, bytes]) -> MemoryDisk:
-    platter = MemoryDisk()
-    platter.restore(files)
-    return platter
+    memory_disk = MemoryDisk()
+    memory_disk.restore(files)
+    return memory_disk
 
 
 async def test_zeroed_sector_before_the_last_batch_is_damage() -> None:
-    platter = MemoryDisk()
-    await write_segments(platter)
-    files = platter.durable()
+    memory_disk = MemoryDisk()
+    await write_segments(memory_disk)
+    files = memory_disk.durable()
     name = segment_name(1)
     files[name] = files[name][:512] + bytes(512) + files[name][1024:]
 
@@ -470,9 +472,9 @@ async def test_zeroed_sector_before_the_last_batch_is_damage() -> None:
 
 @pytest.mark.parametrize(("missing", "message"), [(1, "entry 1"), (2, "a segment"), (3, None)])
 async def test_missing_segment_is_damage(missing: int, message: str | None) -> None:
-    platter = MemoryDisk()
-    await write_segments(platter)
-    files = platter.durable()
+    memory_disk = MemoryDisk()
+    await write_segments(memory_disk)
+    files = memory_disk.durable()
     del files[segment_name(missing)]
 
     if message is None:
@@ -486,11 +488,11 @@ async def test_missing_segment_is_damage(missing: int, message: str | None) -> N
 async def test_segment_from_another_copy_is_damage() -> None:
     copies = []
     for filler in (b"a", b"b"):
-        platter = MemoryDisk()
-        wal, _ = await opened(platter.attach())
+        memory_disk = MemoryDisk()
+        wal, _ = await opened(memory_disk.attach())
         for index in range(1, 40):
             await wal.write([persist(entry(1, index, filler * 99), term=1)])
-        copies.append(platter.durable())
+        copies.append(memory_disk.durable())
     name = segment_name(2)
 
     with pytest.raises(CorruptionError, match="seal before it"):
@@ -498,21 +500,21 @@ async def test_segment_from_another_copy_is_damage() -> None:
 
 
 async def test_missing_log_next_to_a_snapshot_is_damage() -> None:
-    platter = MemoryDisk()
-    await write_snapshot(platter.attach(), mark_of(5, 1), [])
-    platter.kill()
+    memory_disk = MemoryDisk()
+    await write_snapshot(memory_disk.attach(), mark_of(5, 1), [])
+    memory_disk.kill()
 
     with pytest.raises(CorruptionError, match="has snapshots but no log"):
-        await opened(platter.attach())
+        await opened(memory_disk.attach())
 
 
 async def test_torn_end_is_removed_and_saved() -> None:
-    platter = MemoryDisk()
-    wal, _ = await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1)])
-    used = len(platter.durable()[segment_name(1)].rstrip(b"\0"))
+    used = len(memory_disk.durable()[segment_name(1)].rstrip(b"\0"))
     await wal.write([persist(entry(1, 2), term=1)])
-    files = platter.durable()
+    files = memory_disk.durable()
     name = segment_name(1)
     files[name] = files[name][: used + 20].ljust(len(files[name]), b"\0")
 
@@ -529,8 +531,8 @@ async def test_torn_end_is_removed_and_saved() -> None:
     ids=["node", "cluster", "epoch"],
 )
 async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> None:
-    platter = MemoryDisk()
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
     await opened(disk)
 
     with pytest.raises(StorageError, match="expected the log of node") as caught:
@@ -540,17 +542,17 @@ async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> No
 
 
 async def test_segment_with_an_invalid_name_is_damage() -> None:
-    platter = MemoryDisk()
-    await opened(platter.attach())
+    memory_disk = MemoryDisk()
+    await opened(memory_disk.attach())
 
     with pytest.raises(CorruptionError):
-        await opened(copy_of({**platter.durable(), "wal-x.wal": b"?"}).attach())
+        await opened(copy_of({**memory_disk.durable(), "wal-x.wal": b"?"}).attach())
 
 
 async def test_quarantined_log_needs_a_new_identity() -> None:
-    platter = MemoryDisk()
-    await write_segments(platter)
-    disk = platter.attach()
+    memory_disk = MemoryDisk()
+    await write_segments(memory_disk)
+    disk = memory_disk.attach()
 
     assert await quarantine(disk) == 1
     with pytest.raises(CorruptionError, match="quarantined"):

@@ -281,12 +281,12 @@ class Cluster:
         Raises:
             AssertionError: If the condition doesn't hold in time.
         """
-        begun = self.now
+        started = self.now
         while not condition():
-            if self.now - begun > within:
+            if self.now - started > within:
                 raise AssertionError(f"{what} did not hold within {within:g} s (seed {self.seed})")
             await self.sleep(POLL_INTERVAL)
-        return self.now - begun
+        return self.now - started
 
     async def ready(self, within: float = 30.0) -> None:
         """Wait until every running node is ready, has a leader and sees all the others as alive.
@@ -297,9 +297,9 @@ class Cluster:
         Raises:
             AssertionError: If the cluster doesn't converge in time.
         """
-        await self.wait_until(self._is_whole, within, "cluster readiness")
+        await self.wait_until(self._has_converged, within, "cluster readiness")
 
-    def _is_whole(self) -> bool:
+    def _has_converged(self) -> bool:
         running = [m for m in self._machines if m.running]
         return all(
             m.node is not None
@@ -345,9 +345,9 @@ class Cluster:
         assert machine.process is not None
         machine.process.crash(silent=silent)
         if power:
-            machine.platter.crash(self._sim.random(f"{machine.name}/{machine.boot}/crash"))
+            machine.memory_disk.crash(self._sim.random(f"{machine.name}/{machine.boot}/crash"))
         else:
-            machine.platter.kill()
+            machine.memory_disk.kill()
 
     def start(self, number: int, **changes: Any) -> None:
         """Start the node on a machine that isn't running.
@@ -373,7 +373,7 @@ class Cluster:
         machine = self._machines[number]
         assert not machine.running
         if not (disk and machine.settings().data_dir):
-            machine.platter = MemoryDisk()
+            machine.memory_disk = MemoryDisk()
         self.start(number)
 
     async def leave(self, number: int) -> None:
@@ -466,7 +466,7 @@ class Cluster:
         """
         machine = self._machines[number]
         if full is not None:
-            machine.platter.full = full
+            machine.memory_disk.full = full
         if broken is not None:
             machine.sync_fails = broken
         if stalled is not None:

@@ -29,7 +29,7 @@ def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
     replay can't reproduce.
     """
     clock = SimulationClock(sim)
-    clock.describe_blocked = _blocked
+    clock.describe_blocked = _describe_tasks
 
     async def guarded() -> None:
         try:
@@ -51,7 +51,7 @@ def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
             gc.enable()
 
 
-def _blocked() -> str:
+def _describe_tasks() -> str:
     """Return the names of the tasks that still exist."""
     names: list[str] = []
     todo = [trio.lowlevel.current_root_task()]

@@ -32,7 +32,7 @@ class SimulatedMachine:
         self.number = number
         self.name = f"n{number}"
         self.line = line
-        self.platter = MemoryDisk()
+        self.memory_disk = MemoryDisk()
         self.boot = 0
         self.gate = Gate(sim)
         """The current process's gate."""
@@ -97,13 +97,13 @@ class NodeMachine(SimulatedMachine):
 
     def runtime(self, process: SimulatedProcess, observe: Callable[[str, object], None]) -> Runtime:
         """Return the simulated runtime for a node in this process."""
-        self.platter.before = self._before
+        self.memory_disk.before = self._before
         return Runtime(
             clock=process.clock,
             random=process.random,
             entropy=process.entropy,
             network=process.network,
-            disk=self.platter.attach(),
+            disk=self.memory_disk.attach(),
             observe=observe,
         )
 

@@ -165,7 +165,7 @@ class MemoryHost:
         dial = _Dial(self, to)
         dial.send()
         try:
-            return await dial.answer()
+            return await dial.wait()
         except BaseException:
             dial.give_up()
             raise
@@ -300,7 +300,7 @@ class _Dial:
         self._done = False
         self._lot = trio.lowlevel.ParkingLot()
 
-    async def answer(self) -> MemoryStream:
+    async def wait(self) -> MemoryStream:
         if self._done:
             await trio.lowlevel.checkpoint()
         while not self._done:

@@ -157,7 +157,7 @@ class SimulatedNetwork:
             fault_profile.corruption_ppm
             and chance(link.id, number, FLIP) % PPM < fault_profile.corruption_ppm
         ):
-            data = _flipped(data, chance(link.id, number, FLIP + 16))
+            data = _flip_bit(data, chance(link.id, number, FLIP + 16))
         delay = self._delay(link, sender, receiver, 2 * number)
         if fault_profile.in_order:
             link.arrives = max(self.sim.now + delay, link.arrives)
@@ -222,7 +222,7 @@ class SimulatedNetwork:
         return delay
 
 
-def _flipped(data: bytes, bits: int) -> bytes:
+def _flip_bit(data: bytes, bits: int) -> bytes:
     if not data:
         return data
     place = bits % (8 * len(data))

@@ -152,11 +152,11 @@ class Simulation:
 
     def _count_event(self) -> None:
         self.executed += 1
-        second, begun = self._storm
+        second, started = self._storm
         now = self.now // SECOND
         if now != second:
             self._storm = (now, self.executed)
-        elif self.executed - begun > self._events_per_second:
+        elif self.executed - started > self._events_per_second:
             self.fail("storm", "events", f"more than {self._events_per_second} events in a second")
 
     # Random numbers.

@@ -99,7 +99,7 @@ def test_survivors_of_a_lost_majority_continue_in_a_new_epoch(seed: int) -> None
         survivor = cluster[1].id
         for number in (2, 3, 4):
             cluster.crash(number)
-            cluster.machines[number].platter = MemoryDisk()
+            cluster.machines[number].memory_disk = MemoryDisk()
         with pytest.raises(MicroosError):
             await cluster[1].config.set("doubt", 1, timeout=5.0)  # It may be kept.
         cluster.crash(0)
@@ -185,7 +185,7 @@ def test_a_crash_during_recovery_loses_nothing(monkeypatch: pytest.MonkeyPatch) 
         await cluster[0].config.set("orders", 1)
         cluster.crash(0)
         machine = cluster.machines[0]
-        files = machine.platter.durable()
+        files = machine.memory_disk.durable()
         before = await recover_files(cluster, confirmed=False)
         changes = 0
 
@@ -197,14 +197,14 @@ def test_a_crash_during_recovery_loses_nothing(monkeypatch: pytest.MonkeyPatch) 
 
         for count in range(100):
             for draw in range(5):
-                machine.platter = MemoryDisk()
-                machine.platter.restore(files)
+                machine.memory_disk = MemoryDisk()
+                machine.memory_disk.restore(files)
                 changes = 0
                 machine._before = partial(fail_after, count)  # type: ignore[method-assign]
                 with suppress(StorageError, OSError):
                     await recover_files(cluster, confirmed=True)
                 del machine._before
-                machine.platter.crash(cluster.sim.random(f"crash {count} {draw}"))
+                machine.memory_disk.crash(cluster.sim.random(f"crash {count} {draw}"))
 
                 found = await recover_files(cluster, confirmed=False)
                 assert (found.epoch in (1, 2), found.index) == (True, before.index)
