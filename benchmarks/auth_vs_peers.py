@@ -130,7 +130,7 @@ def decisions() -> list[str]:
     def decide_new() -> None:
         name, source, endpoint = next(new)
         policy._decisions.clear()
-        policy._fitting.clear()
+        policy._matching.clear()
         policy.decide(endpoint, source, accounts[name])
 
     return [

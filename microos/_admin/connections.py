@@ -57,4 +57,4 @@ class ControlConnections:
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the number of connections and its bound."""
         bound = limits.CONTROL_CLIENTS
-        return (QueueStatistics("control.clients", self._clients, bound, "refuse", self._refused),)
+        return (QueueStatistics("control.clients", self._clients, bound, "reject", self._refused),)

@@ -28,7 +28,7 @@ class AccessControl:
 
         Config reads may call this from any thread.
         """
-        self._runtime.counters["access.refused"] += denial.enforced
+        self._runtime.counters["access.denied"] += denial.enforced
         count, _ = self.denials.get(denial, (0, 0.0))
         if not count:
             if len(self.denials) >= limits.DENIAL_KINDS_MAX:

@@ -78,7 +78,7 @@ async def open_local_node(
     log = await files.recover()
     remembered = await files.remembered()
     listener, udp = await bind(runtime.network, parse_address(settings.bind))
-    address, node_id = _advertised(listener.address, settings), files.identity.node
+    address, node_id = _advertised(listener.address, settings), files.identity.node_id
     name = settings.name or f"node-{node_id[:4]}"
     try:
         credentials = await obtain_credentials(

@@ -35,8 +35,8 @@ class QueueStatistics(msgspec.Struct, frozen=True):
     """
     bound: int
     """The queue's capacity."""
-    policy: Literal["wait", "refuse", "drop_newest", "drop_oldest", "latest"]
-    """What happens when the queue is full: the caller waits (`wait`) or is rejected (`refuse`), an
+    policy: Literal["wait", "reject", "drop_newest", "drop_oldest", "latest"]
+    """What happens when the queue is full: the caller waits (`wait`) or is rejected (`reject`), an
     item
     is discarded (`drop_newest`, `drop_oldest`), or only the most recent state is kept (`latest`).
     """
@@ -124,7 +124,7 @@ def link_queues(
     names = names_of(members)
     for node_id, outbox in outboxes.items():
         name, bound = f"links.{names.get(node_id, node_id)}", limits.LINK_OUTBOX_FRAMES
-        yield QueueStatistics(name, len(outbox), bound, "refuse", outbox.drops)
+        yield QueueStatistics(name, len(outbox), bound, "reject", outbox.drops)
 
 
 def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberHealth]) -> int:

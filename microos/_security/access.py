@@ -172,7 +172,7 @@ class Decision(msgspec.Struct, frozen=True):
         >>> rule = microos.auth.Rule("orders.*", allow=False, number=7)
         >>> decision = microos.auth.Decision(False, str(rule), rule)
         >>> if not decision.allowed:
-        ...     print(decision.why)
+        ...     print(decision.reason)
         rule 7 denies orders.* to every account
     """
 
@@ -187,7 +187,7 @@ class Decision(msgspec.Struct, frozen=True):
 class AccessDenied(msgspec.Struct, frozen=True):
     """A request was denied, or would have been if the policy were enforced."""
 
-    _logged_as = ("warning", "refused")
+    _logged_as = ("warning", "denied")
 
     resource: str
     account: str

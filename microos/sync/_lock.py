@@ -333,7 +333,7 @@ class Sync(Handle):
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         bound = limits.LOCK_WAITERS_MAX
-        return (QueueStatistics("sync.locks", len(self._locks), bound, "refuse", 0),)
+        return (QueueStatistics("sync.locks", len(self._locks), bound, "reject", 0),)
 
 
 class Lock(Handle):

@@ -201,7 +201,7 @@ def test_statistics_list_every_queue_with_bound_policy_and_drops() -> None:
         assert queues["links.n1"].bound == limits.LINK_OUTBOX_FRAMES
         for queue in queues.values():
             assert 0 <= queue.size <= queue.bound
-            assert queue.policy in ("wait", "refuse", "drop_newest", "drop_oldest", "latest")
+            assert queue.policy in ("wait", "reject", "drop_newest", "drop_oldest", "latest")
             assert queue.drops >= 0
 
     run_cluster(scenario, 3, seed=14)

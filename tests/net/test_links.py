@@ -559,7 +559,7 @@ async def test_statistics_list_every_queue_with_its_bound(
     assert [queue.name for queue in queues] == ["links.b", "links.c"]
     for queue in queues:
         assert queue.size <= queue.bound
-        assert queue.policy == "refuse"
+        assert queue.policy == "reject"
 
 
 async def test_stalled_peer_uses_limited_memory(sim: Simulation, autojump_clock: MockClock) -> None:

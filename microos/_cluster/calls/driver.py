@@ -576,7 +576,7 @@ class CallDriver:
                 "calls.running",
                 self.handlers.running,
                 bound,
-                "refuse",
+                "reject",
                 self.handlers.rejected_count,
             ),
         )

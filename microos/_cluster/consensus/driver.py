@@ -76,7 +76,7 @@ and then releasing a lock takes three.
 class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
     """This node couldn't restore a snapshot from its leader, and has kept its own state."""
 
-    _logged_as = ("warning", "snapshot_refused")
+    _logged_as = ("warning", "snapshot_restore_failed")
 
     node_id: NodeId
     why: str

@@ -116,7 +116,7 @@ class RaftStorage:
         size = sum(len(entry.data) for batch in batches for entry in batch.entries)
         # The first term limits a leader's proposals, and the second what it sends to a follower.
         bound = self._settings.uncommitted_bytes_max + INFLIGHT_BYTES_MAX
-        return QueueStatistics("consensus.unwritten_bytes", size, bound, "refuse", 0)
+        return QueueStatistics("consensus.unwritten_bytes", size, bound, "reject", 0)
 
     def check_writable(self) -> None:
         """Raise the error for a new command if the disk is full or has failed."""

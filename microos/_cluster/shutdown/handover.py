@@ -116,8 +116,8 @@ class HandoverTracker:
             if not backlog.is_at_risk:
                 continue
             if not backlog.has_recipient:
-                why = "no running node can take it over"
-                self._note(InMemoryDataDropped(name, backlog.description, why))
+                cause = "no running node can take it over"
+                self._note(InMemoryDataDropped(name, backlog.description, cause))
                 continue
             cause = self._explain(reason) + (f": {backlog.obstacle}" if backlog.obstacle else "")
             self._note(HandoverIncomplete(name, backlog.description, cause))

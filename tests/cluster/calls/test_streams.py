@@ -44,7 +44,7 @@ class Wire:
         def answer(body: bytes) -> None:
             self._nursery.start_soon(travel, body)
 
-        found = self._sender.ask(position, answer)
+        found = self._sender.pull(position, answer)
         if found is not None:
             answer(found)
         return scope.cancel
@@ -104,7 +104,7 @@ async def test_producer_waits_while_nothing_is_read(autojump_clock: MockClock) -
         nursery.start_soon(produce)
         await trio.testing.wait_all_tasks_blocked()
         assert sent == limits.STREAM_WINDOW_BYTES // 1000 + 1
-        sender.ask(0, lambda body: None)
+        sender.pull(0, lambda body: None)
         await trio.testing.wait_all_tasks_blocked()
         assert sent <= (limits.STREAM_WINDOW_BYTES + limits.STREAM_BATCH_BYTES) // 1000 + 1
         nursery.cancel_scope.cancel()

@@ -98,7 +98,7 @@ class StreamChecker:
         for node in nodes:
             calls = node._kernel.calls
             left.update(calls.handlers.running_by_service())
-            left.update(s._endpoint for peer in calls._ends() for s in peer.streams.values())
+            left.update(s._endpoint for peer in calls._all_peers() for s in peer.streams.values())
         # Each client follows one member for as long as it runs.
         if left != Counter({"microos": clients, FEED: clients}):
             self.fail("stream.left", f"streams and handlers beside {clients} clients: {left}")
