@@ -34,7 +34,7 @@ class NodeNotReady(msgspec.Struct, frozen=True):
 
     _logged_as = ("warning", "not_ready")
 
-    why: str
+    reason: str
     """The same as `reason` in the node's statistics."""
 
 
@@ -43,7 +43,7 @@ class AwaitingData(msgspec.Struct, frozen=True):
 
     _logged_as = ("info", "awaiting_data")
 
-    why: str
+    reason: str
 
 
 class NodeDraining(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ class HandoverIncomplete(msgspec.Struct, frozen=True):
 
     feature: str
     at_risk: str
-    why: str
+    reason: str
 
 
 class InMemoryDataDropped(msgspec.Struct, frozen=True):
@@ -75,7 +75,7 @@ class InMemoryDataDropped(msgspec.Struct, frozen=True):
 
     feature: str
     data: str
-    why: str
+    reason: str
 
 
 class MajorityStopped(msgspec.Struct, frozen=True):
@@ -112,7 +112,7 @@ class LogQuarantined(msgspec.Struct, frozen=True):
     _logged_as = ("error", "quarantined")
 
     number: int
-    why: str
+    reason: str
 
 
 class StorageFailed(msgspec.Struct, frozen=True):
@@ -120,7 +120,7 @@ class StorageFailed(msgspec.Struct, frozen=True):
 
     _logged_as = ("error", "storage_failed")
 
-    why: str
+    reason: str
 
 
 class DirectoryTakenOver(msgspec.Struct, frozen=True):
@@ -138,7 +138,7 @@ class TakeoverFailed(msgspec.Struct, frozen=True):
     _logged_as = ("error", "takeover_failed")
 
     directory: str
-    why: str
+    reason: str
 
 
 class NoLocalSocket(msgspec.Struct, frozen=True):
@@ -146,7 +146,7 @@ class NoLocalSocket(msgspec.Struct, frozen=True):
 
     _logged_as = ("info", "no_local_socket")
 
-    why: str
+    reason: str
 
 
 class DiskFull(msgspec.Struct, frozen=True):
@@ -154,7 +154,7 @@ class DiskFull(msgspec.Struct, frozen=True):
 
     _logged_as = ("warning", "disk_full")
 
-    why: str
+    reason: str
 
 
 class DiskWritable(msgspec.Struct, frozen=True):

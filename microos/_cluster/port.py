@@ -33,8 +33,8 @@ async def bind(network: Network, address: Address) -> tuple[StreamListener, UdpS
             if error.errno == errno.EADDRNOTAVAIL:
                 advice = "set `bind` to an address of this machine"
             is_taken = error.errno == errno.EADDRINUSE
-            why = "the port is in use" if is_taken else error.strerror or error
+            reason = "the port is in use" if is_taken else error.strerror or error
             raise UnavailableError(
-                f"cannot listen on {address}: {why}; {advice}", reason="bind"
+                f"cannot listen on {address}: {reason}; {advice}", reason="bind"
             ) from error
     raise AssertionError("unreachable")

@@ -123,22 +123,22 @@ class NodeReadiness:
             return f"no cluster yet: {'; '.join([*problems, waiting])}"
         if not is_ready and local.files.quarantined:
             return f"rejoining after its log was quarantined: {local.files.quarantined}"
-        why = "; ".join([*problems, group.reason()])
-        return why if is_ready else f"not in the group yet: {why}"
+        reason = "; ".join([*problems, group.reason()])
+        return reason if is_ready else f"not in the group yet: {reason}"
 
     def report_disk(self, note: DiskFull | DiskWritable) -> None:
         """Report whether the disk has room for a new log."""
-        self.disk_problem = note.why if isinstance(note, DiskFull) else ""
+        self.disk_problem = note.reason if isinstance(note, DiskFull) else ""
         self._telemetry.note("node", note)
 
     async def poll_conditions(self) -> None:
         """Poll the readiness conditions, so that they latch even if nobody asks."""
         await self.wait_ready()
         report_at = self._clock.now() + LOG_WAITING_AFTER
-        while why := self.missing_data():
+        while reason := self.missing_data():
             if self._clock.now() >= report_at and self._members.health.phase == "ready":
                 report_at = self._clock.now() + LOG_WAITING_AFTER
-                self._telemetry.note("node", AwaitingData(why))
+                self._telemetry.note("node", AwaitingData(reason))
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
@@ -146,14 +146,16 @@ class NodeReadiness:
         healthy_at, logged = self._clock.now(), ""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
-            why, now = self.reason(), self._clock.now()
-            if not why:
+            reason, now = self.reason(), self._clock.now()
+            if not reason:
                 healthy_at, logged = now, ""
-            elif why != logged and self.storage == "ok":  # Storage problems are logged elsewhere.
+            elif (
+                reason != logged and self.storage == "ok"
+            ):  # Storage problems are logged elsewhere.
                 has_problem = not self._log.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
-                    self._telemetry.note("node", NodeNotReady(why))
-                    logged = why
+                    self._telemetry.note("node", NodeNotReady(reason))
+                    logged = reason
 
     def _seed_problems(self) -> list[str]:
         local, seeds = self._local, self._finder.seeds

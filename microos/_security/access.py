@@ -178,7 +178,7 @@ class Decision(msgspec.Struct, frozen=True):
 
     allowed: bool
     """Whether the request is allowed."""
-    why: str
+    reason: str
     """A human-readable explanation, such as a description of the deciding rule."""
     rule: Rule | None = None
     """The deciding rule, or None if no rule matched."""
@@ -193,7 +193,7 @@ class AccessDenied(msgspec.Struct, frozen=True):
     account: str
     """Empty if the caller is unauthenticated."""
     source: str
-    why: str
+    reason: str
     enforced: bool
 
 
@@ -513,8 +513,8 @@ class Authorizer:
         ):
             return True
         is_enforced = self.mode == "enforce"
-        why = "no rule allows it for this service"
-        self._observe(AccessDenied(resource, "", source, why, is_enforced))
+        reason = "no rule allows it for this service"
+        self._observe(AccessDenied(resource, "", source, reason, is_enforced))
         return not is_enforced
 
     async def identify(self, token: str) -> tuple[Identity | None, str]:
@@ -576,7 +576,7 @@ class Authorizer:
         if not decision.allowed:
             is_enforced = self.mode == "enforce"
             self._deny(
-                resource, source, identity, decision.why, token_error, is_enforced=is_enforced
+                resource, source, identity, decision.reason, token_error, is_enforced=is_enforced
             )
 
     def check_command(
@@ -606,15 +606,18 @@ class Authorizer:
         if held in scopes:
             self.check(resource, "", identity, scope=held)
         else:
-            why, is_enforced = f"it needs the scope {scope!r}", over_http or self.mode == "enforce"
-            self._deny(resource, "", identity, why, token_error, scope, is_enforced=is_enforced)
+            reason, is_enforced = (
+                f"it needs the scope {scope!r}",
+                over_http or self.mode == "enforce",
+            )
+            self._deny(resource, "", identity, reason, token_error, scope, is_enforced=is_enforced)
 
     def _deny(
         self,
         resource: str,
         source: str,
         identity: Identity | None,
-        why: str,
+        reason: str,
         token_error: str,
         scope: str | None = None,
         *,
@@ -626,7 +629,7 @@ class Authorizer:
             scope: The scope that the account lacks, or None if a rule denied the request.
         """
         name = "" if identity is None else identity.name
-        self._observe(AccessDenied(resource, name, source, token_error or why, is_enforced))
+        self._observe(AccessDenied(resource, name, source, token_error or reason, is_enforced))
         if not is_enforced:
             return
         is_application = "/" in resource and actor.get() is None

@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 def logged(cluster: Cluster, number: int, since: float = 0.0) -> list[str]:
     """Return why a node has logged that it is not ready."""
     return [
-        note.what.why
+        note.what.reason
         for note in cluster.notes
         if note.node == number and note.at >= since and isinstance(note.what, NodeNotReady)
     ]

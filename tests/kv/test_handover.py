@@ -171,7 +171,7 @@ def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_ove
     cluster = run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
 
     (incomplete,) = noted(cluster, HandoverIncomplete)
-    assert incomplete.why.endswith("no progress for 8 s: kv.memory is exhausted on n1")
+    assert incomplete.reason.endswith("no progress for 8 s: kv.memory is exhausted on n1")
 
 
 def test_one_node_without_room_does_not_hold_up_the_others() -> None:
@@ -223,7 +223,7 @@ def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_clus
 
     (incomplete,) = noted(cluster, HandoverIncomplete)
     assert incomplete.at_risk == "4 keys in 1024 slots"
-    assert "no progress for 30 s" in incomplete.why
+    assert "no progress for 30 s" in incomplete.reason
 
 
 @pytest.mark.parametrize("together", [True, False])

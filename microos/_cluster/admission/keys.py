@@ -110,8 +110,8 @@ class ClusterKeys:
             return False
         if not is_signed(member.key, announcement, proof):
             self._runtime.counters["admission.forged"] += 1
-            why = "another node forged an announcement in this node's name"
-            denial = Denial("cluster.announce", "", member.name, why, True)
+            reason = "another node forged an announcement in this node's name"
+            denial = Denial("cluster.announce", "", member.name, reason, True)
             self._access_control.report_denial(denial)
             return False
         return True

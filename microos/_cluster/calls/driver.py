@@ -329,7 +329,7 @@ class CallDriver:
                 )
         self._pump(peer)
 
-    def dial_failed(self, node_id: NodeId, why: str) -> None:
+    def dial_failed(self, node_id: NodeId, reason: str) -> None:
         """Fail the calls that were waiting for the link, which are known never to have been
         sent.
         """
@@ -338,12 +338,12 @@ class CallDriver:
             return
         early, peer.early = peer.early, []
         for frame in early:
-            peer.connection.unsent(frame, self._unreachable(node_id, why))
+            peer.connection.unsent(frame, self._unreachable(node_id, reason))
         self._pump(peer)
 
-    def _unreachable(self, node_id: NodeId, why: str) -> UnavailableError:
+    def _unreachable(self, node_id: NodeId, reason: str) -> UnavailableError:
         return UnavailableError(
-            f"no link to {self._name_of(node_id)} ({why}); nothing was sent, so it is safe to "
+            f"no link to {self._name_of(node_id)} ({reason}); nothing was sent, so it is safe to "
             "retry on this or another node",
             reason="connection_lost",
         )
@@ -483,8 +483,8 @@ class CallDriver:
         if not peer.linked:
             peer.early += frames[:taken]
         for frame in frames[taken:]:
-            why = "its address is unknown, or a dial has just failed"
-            peer.connection.unsent(frame, self._unreachable(peer.node_id, why))
+            reason = "its address is unknown, or a dial has just failed"
+            peer.connection.unsent(frame, self._unreachable(peer.node_id, reason))
 
     def _wake(self) -> None:
         """Expire all calls whose deadline has passed."""

@@ -79,7 +79,7 @@ class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "snapshot_restore_failed")
 
     node_id: NodeId
-    why: str
+    reason: str
 
 
 class RaftDriver:
@@ -393,9 +393,9 @@ class RaftDriver:
         """Stop this member permanently, because it can no longer keep any promises that it
         makes.
         """
-        why = str(error)
+        reason = str(error)
         if self._machines.cluster_version <= CLUSTER_VERSION:
-            why = f"the storage has failed; repair it and restart the node: {why}"
-        self.storage.set_status("failed", why)
+            reason = f"the storage has failed; repair it and restart the node: {reason}"
+        self.storage.set_status("failed", reason)
         self.requests.wake_all()
         self._schedule_turn()

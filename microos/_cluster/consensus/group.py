@@ -221,9 +221,9 @@ class MemberGroup:
 
     def _foreign_command(self, sender: NodeId) -> None:
         name = self._parts.members.gossip.name_of(sender)
-        why = "the node sent a command in another node's session"
+        reason = "the node sent a command in another node's session"
         self._parts.access_control.report_denial(
-            AccessDenied("cluster.session", "", name, why, True)
+            AccessDenied("cluster.session", "", name, reason, True)
         )
 
 

@@ -99,8 +99,10 @@ class MemberQuery(Generic[Q, R]):
                 self._chooser.report_failure(member)
                 now = self._clock.now()
                 if now + RETRY_DELAY >= deadline:
-                    why = kernel.readiness.reason() or error
-                    raise NoQuorumError(f"no member confirmed the read in time: {why}") from error
+                    reason = kernel.readiness.reason() or error
+                    raise NoQuorumError(
+                        f"no member confirmed the read in time: {reason}"
+                    ) from error
                 if now >= until:
                     timeouts += 1
             await self._clock.sleep_until(now + RETRY_DELAY)

@@ -45,11 +45,11 @@ class NodeSession:
         if not self.lost:
             self.deadline = max(self.deadline, deadline)
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """End the session permanently, and run the `on_lost` callbacks."""
         if self._ended:
             return
-        self._ended = why
+        self._ended = reason
         for callback in list(self._on_lost.values()):
             callback()
 

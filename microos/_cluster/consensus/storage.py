@@ -38,7 +38,7 @@ class SnapshotFailed(msgspec.Struct, frozen=True):
 
     _logged_as = ("warning", "snapshot_failed")
 
-    why: str
+    reason: str
 
 
 class RaftStorage:

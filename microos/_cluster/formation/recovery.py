@@ -31,7 +31,7 @@ class SkippedEntry(msgspec.Struct, frozen=True):
     index: int
     machine: str
     """The name of the state machine that failed to apply it."""
-    why: str
+    reason: str
 
 
 class RecoveryReport(msgspec.Struct, frozen=True):

@@ -208,9 +208,9 @@ class Siblings:
         return disk
 
     def _check(self, other: WorkerRegistration) -> None:
-        if why := self._own.conflict(other):
+        if reason := self._own.conflict(other):
             raise StorageError(
-                f"data directory {self.directory} is in use by process {other.pid}, and {why}; "
+                f"data directory {self.directory} is in use by process {other.pid}, and {reason}; "
                 "only workers of one application can share it, so stop that process, choose "
                 "another data_dir, or connect with client=True",
                 reason="locked",

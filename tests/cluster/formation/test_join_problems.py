@@ -52,7 +52,7 @@ def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
         assert problem in str(caught.value)
         assert problem in cluster[1].statistics().reason
         logged = [each.what for each in cluster.notes if isinstance(each.what, NodeNotReady)]
-        assert [problem in each.why for each in logged] == [True]
+        assert [problem in each.reason for each in logged] == [True]
         for key in (KEY, OTHER):
             assert key not in str(caught.value) + str(logged)
 
@@ -79,7 +79,7 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
             cluster.start(number, seeds=cluster.seeds[:number] + cluster.seeds[number + 1 :])
         await cluster.sleep(20.0)
 
-        logged = [each.what.why for each in cluster.notes if isinstance(each.what, NodeNotReady)]
+        logged = [each.what.reason for each in cluster.notes if isinstance(each.what, NodeNotReady)]
         assert len(logged) == 3
         assert all("this node is not one of them, and all nodes need the same" in w for w in logged)
 

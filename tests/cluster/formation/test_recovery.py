@@ -168,7 +168,7 @@ def test_recovery_leaves_out_an_entry_that_cannot_be_applied(
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 
-        assert (skipped.machine, skipped.why) == ("config", "KeyError: 'poison'")
+        assert (skipped.machine, skipped.reason) == ("config", "KeyError: 'poison'")
         await cluster[0].wait_ready()
         assert cluster[0].config.paths() == ("after", "before")
 
