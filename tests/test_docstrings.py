@@ -19,7 +19,7 @@ from contextlib import AsyncExitStack, redirect_stdout
 from pathlib import Path
 from traceback import format_exception_only
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -39,7 +39,7 @@ def public_functions() -> dict[str, tuple[Any, type | None]]:
         if inspect.isfunction(value):
             found.setdefault(value, (name, None))
         elif inspect.isclass(value):
-            for member in ("__init__", *members(value)):
+            for member in ("__init__", *members(cast(type, value))):
                 method = inspect.getattr_static(value, member, None)
                 method = getattr(method, "__func__", method)
                 if inspect.isfunction(method) and is_ours(method):

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from threading import Thread
-from typing import Any
 
 import pytest
 import requests
@@ -232,10 +231,10 @@ def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) 
         )
         processes["payments"].kill()
         eventually(
-            lambda: node.ask("logs", trace=placed["id"])["missing"] == ["payments"],
+            lambda: node.ask("logs", trace=placed)["missing"] == ["payments"],
             "the dead node is named",
         )
-        assert [node for node, _ in logged(placed["id"], 2)] == ["stock", "orders"]
+        assert [node for node, _ in logged(placed, 2)] == ["stock", "orders"]
         assert node.ask("trace", id=trace["id"])["spans"] == trace["spans"]
 
 
