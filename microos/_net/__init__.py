@@ -1,1 +1,1 @@
-"""Sockets and links between nodes, with a real and an in-memory network."""
+"""The transport layer: sockets, TLS, the wire format, and the links between nodes."""

@@ -1,28 +1,28 @@
-"""The certificates that identify nodes to each other.
+"""The X.509 certificates with which nodes authenticate each other.
 
-    cluster key ─HKDF─▶ seed of the authority (Ed25519) ─signs─▶ certificate of one process start
-                        equal on every node                      microos:AXk3… = sealed name
+    cluster key ─HKDF─▶ CA seed (Ed25519) ──────signs──────▶ leaf certificate of one process
+                        the same on every node               microos:AXk3… = encrypted name
 
-Every holder of the cluster key can sign certificates. Each node therefore issues its own when it
-starts and depends on no other node, even before the cluster exists. A certificate proves only that
-a holder of a cluster key claims this node id. As with the shared key of the datagrams, a dishonest
-member can impersonate others.
+Anyone who holds the cluster key can sign certificates, so each node issues its own at startup
+without depending on any other node, even before the cluster exists. A certificate proves only that
+a holder of a cluster key claims this node ID. As with the shared datagram key, a malicious member
+can impersonate others.
 
-An outsider who connects receives the certificate before showing its own. So the name in it is
-sealed with the cluster key (`_security/keyring.py`):
+A connecting outsider sees our certificate before presenting its own, so the name in it is
+encrypted with the cluster key (`_security/keyring.py`):
 
-| | subject alternative name (exactly one, percent-encoded, then sealed) |
+| | subject alternative name (exactly one, percent-encoded, then encrypted) |
 |---|---|
 | node | `spiffe://<label>/svc/<service, or else name>/node/<node id>` |
-| command line | `spiffe://<label>/control` |
+| CLI | `spiffe://<label>/control` |
 
-All keys are Ed25519 and all numbers have a fixed width, so that every handshake has the same size.
-The simulator depends on that. Certificates do not expire; they become invalid when their key is
-removed. `tls.py` disables OpenSSL's time check, and the dates used here are those that RFC 5280
-defines for "no expiry".
+All keys are Ed25519 and all numbers have a fixed width, because the simulator relies on every
+handshake having the same size. Certificates don't expire, but become invalid when their key is
+removed: `tls.py` disables OpenSSL's time check, and the dates used here are RFC 5280's values for
+"no expiration".
 
-In a cluster with join tokens, the certificates of a node contain its registered key (`MemberKey`).
-Each node compares it, so no member can impersonate another (`_cluster/admission/admission.py`).
+In a cluster with join tokens, a node's certificates contain its registered key (`MemberKey`). Every
+peer checks that key, so members can't impersonate each other (`_cluster/admission/admission.py`).
 
 This is the only module that imports x509.
 """
@@ -50,19 +50,19 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from microos._security.keyring import DecryptionError, Keyring
 
 CONTROL = ""
-"""Takes the place of the node id in the certificate of a command line."""
+"""The placeholder node ID in the CLI's certificate."""
 
 SERIAL_BITS = 64
 
 ENCRYPTED_PREFIX = "microos:"
-"""Scheme of the URI that contains a sealed name."""
+"""The URI scheme of an encrypted name."""
 
 _BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
 _END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 
 def uri_of(label: str, name: str, node: str) -> str:
-    """Return the certificate name of a node, or of a command line if `node` is `CONTROL`."""
+    """Return the SPIFFE ID of a node, or of the CLI if `node` is `CONTROL`."""
     cluster = quote(label, safe="")
     if node == CONTROL:
         return f"spiffe://{cluster}/control"
@@ -70,13 +70,13 @@ def uri_of(label: str, name: str, node: str) -> str:
 
 
 def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
-    """Return the node id in a verified certificate, or `CONTROL`.
+    """Return the node ID in a verified certificate, or `CONTROL`.
 
     Args:
-        names: The subject alternative names of the certificate: (kind, value).
+        names: The certificate's subject alternative names, as (kind, value) pairs.
 
     Raises:
-        DecryptionError: There is not exactly one name, or it names another cluster.
+        DecryptionError: If there isn't exactly one name, or it belongs to another cluster.
     """
     if len(names) == 1 and names[0][0] == "URI":
         match names[0][1].split("/"):
@@ -93,21 +93,21 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
 
 
 def service_of(names: Sequence[tuple[str, str]]) -> str:
-    """Return the service in a certificate that `node_of` has accepted; empty for a command line."""
+    """Return the service in a certificate that `node_of` accepted, or "" for the CLI."""
     parts = names[0][1].split("/")
     return unquote(parts[4]) if parts[3] == "svc" else ""
 
 
 def encrypt_uri(uri: str, keyring: Keyring, nonce: bytes) -> str:
-    """Return a certificate name that only holders of a cluster key can read."""
+    """Encrypt a certificate name so that only holders of a cluster key can read it."""
     return ENCRYPTED_PREFIX + urlsafe_b64encode(keyring.encrypt_value(uri.encode(), nonce)).decode()
 
 
 def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence[tuple[str, str]]:
-    """Return the names of a certificate in clear, for `node_of`.
+    """Decrypt a certificate's names, for use with `node_of`.
 
     Raises:
-        DecryptionError: A name was not sealed with a key of this cluster.
+        DecryptionError: If a name wasn't encrypted with one of this cluster's keys.
     """
     try:
         return [
@@ -127,7 +127,7 @@ def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequenc
 
 
 def ca_certificate(seed: bytes, id: int) -> x509.Certificate:
-    """Return the certificate of the authority of key `id`. It has the same bytes on every node."""
+    """Return the CA certificate for the key `id`, which is identical on every node."""
     key = Ed25519PrivateKey.from_private_bytes(seed)
     public = key.public_key()
     return (
@@ -143,21 +143,20 @@ def ca_certificate(seed: bytes, id: int) -> x509.Certificate:
 def leaf_certificate(
     seed: bytes, id: int, uri: str, *, secret: bytes, serial: int
 ) -> tuple[bytes, bytes]:
-    """Return (certificate, private key) as PEM, signed by the authority of key `id`.
+    """Return a PEM certificate and its private key, signed by the CA for the key `id`.
 
     Args:
-        seed: The seed of the authority.
+        seed: The CA's seed.
         uri: The result of `encrypt_uri`.
-        secret: 32 random bytes, used as the private key.
-        serial: 64 random bits, unique per certificate.
+        secret: 32 random bytes to use as the private key.
+        serial: 64 random bits, unique to this certificate.
     """
     authority_key = Ed25519PrivateKey.from_private_bytes(seed)
     key = Ed25519PrivateKey.from_private_bytes(secret)
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)])
     signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
-    # The bit above the serial keeps the width of the number constant, and with it the certificate's
-    # size.
+    # Setting the bit above the serial keeps its width, and thus the certificate's size, constant.
     certificate = (
         _certificate_builder(x509.Name([]), _authority_name(id), 1 << SERIAL_BITS | serial)
         .public_key(key.public_key())
@@ -173,10 +172,11 @@ def leaf_certificate(
 
 
 def public_key_of(certificate: bytes) -> bytes:
-    """Return the public key in a verified certificate (DER).
+    """Return the public key in a verified, DER-encoded certificate.
 
     Raises:
-        DecryptionError: It is not an Ed25519 key. Any holder of the cluster key can sign such ones.
+        DecryptionError: If it isn't an Ed25519 key. Any holder of the cluster key could sign such a
+            certificate.
     """
     try:
         key = x509.load_der_x509_certificate(certificate).public_key()
@@ -190,10 +190,10 @@ def public_key_of(certificate: bytes) -> bytes:
 
 
 class MemberKey:
-    """The private key of a member, whose public half the cluster has registered.
+    """A member's private key, whose public half is registered with the cluster.
 
     Args:
-        secret: 32 random bytes. They are the private key of the member's certificates.
+        secret: 32 random bytes, which are also the private key of the member's certificates.
     """
 
     def __init__(self, secret: bytes) -> None:
@@ -202,20 +202,20 @@ class MemberKey:
         self._opening = X25519PrivateKey.from_private_bytes(opening)
         self._signing = Ed25519PrivateKey.from_private_bytes(secret)
         self.public = self._signing.public_key().public_bytes_raw() + self._opening_public()
-        """64 bytes: the key in its certificates, and the key that `encrypt_for` uses."""
+        """64 bytes: the Ed25519 key in its certificates, then the X25519 key for `encrypt_for`."""
 
     def _opening_public(self) -> bytes:
         return self._opening.public_key().public_bytes_raw()
 
     def sign(self, data: bytes) -> bytes:
-        """Return the signature that `is_signed` checks: 64 bytes."""
+        """Return a 64-byte signature, which `is_signed` verifies."""
         return self._signing.sign(data)
 
     def open(self, sealed: bytes) -> bytes:
-        """Return the data that `encrypt_for` has sealed for this member.
+        """Decrypt data that `encrypt_for` encrypted for this member.
 
         Raises:
-            DecryptionError: It was sealed for another one.
+            DecryptionError: If it was encrypted for a different member.
         """
         try:
             sender = sealed[:32]
@@ -229,7 +229,7 @@ class MemberKey:
 
 
 def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:
-    """Return whether a member has signed data, given its `MemberKey.public`."""
+    """Verify a signature against a member's `MemberKey.public`."""
     try:
         Ed25519PublicKey.from_public_bytes(member[:32]).verify(signature, data)
     except (InvalidSignature, ValueError):
@@ -238,17 +238,19 @@ def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:
 
 
 def encrypt_for(member: bytes, data: bytes, secret: bytes) -> bytes:
-    """Return data that only one member can open: an X25519 key and the ciphertext, 48 bytes longer.
+    """Encrypt data so that only one member can decrypt it.
+
+    The result is an ephemeral X25519 key followed by the ciphertext, 48 bytes longer than `data`.
 
     Args:
-        member: Its `MemberKey.public`. If that is not a valid key, the result is empty.
-        secret: 32 random bytes, used once.
+        member: The recipient's `MemberKey.public`. If it is invalid, the result is empty.
+        secret: 32 random bytes, which must not be reused.
     """
     own, public = X25519PrivateKey.from_private_bytes(secret), member[32:]
     try:
         shared = own.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError:
-        return b""  # Otherwise a faulty member could prevent its own exclusion.
+        return b""  # Raising would let a faulty member block its own revocation.
     sender = own.public_key().public_bytes_raw()
     return sender + _one_time_cipher(shared, sender, public).encrypt(bytes(12), data, None)
 

@@ -1,4 +1,4 @@
-"""The notes of links, and the result of a dial."""
+"""Diagnostic events about links, and the result of a dial."""
 
 import msgspec
 
@@ -11,19 +11,19 @@ class LinkUp(msgspec.Struct, frozen=True):
     node_id: NodeId
     boot: BootId
     address: Address
-    """The address on which the peer listens, according to its Hello."""
+    """The address that the peer listens on, according to its `Hello`."""
     inbound: bool
     service: str = ""
-    """The first service of the process."""
+    """The peer process's first service."""
 
 
 class LinkLost(msgspec.Struct, frozen=True):
-    """The link to a process ended, and no other connection replaces it."""
+    """The link to a process has closed, and no other connection has replaced it."""
 
     node_id: NodeId
     boot: BootId
     clean: bool
-    """One side had sent Bye. Otherwise the process may have died."""
+    """Whether either side sent `Bye`. If not, the process may have died."""
 
 
 class DialFailed(msgspec.Struct, frozen=True):
@@ -36,28 +36,30 @@ class DialFailed(msgspec.Struct, frozen=True):
 
 
 class DuplicateNodeId(msgspec.Struct, frozen=True):
-    """Another live process uses this node's id."""
+    """Another live process is using this node's ID."""
 
     _logged_as = ("error", "same_identity")
 
     address: Address
     is_older: bool
-    """Whether it has run for longer than this one."""
+    """Whether the other process has been running longer than this one."""
 
 
 class ForeignTraffic(msgspec.Struct, frozen=True):
-    """Received data is not the microos protocol, or belongs to another cluster."""
+    """We received data that isn't the microos protocol or belongs to another cluster."""
 
     _logged_as = ("warning", "foreign")
 
     source: Address
     what: str
-    """`http`, `foreign`, `malformed`, `silent`, `wrong_cluster`. Related to encryption: `plain`,
-    `sealed`, `unauthenticated`; for datagrams also `unknown_key`, `forged`, `replayed`."""
+    """One of `http`, `foreign`, `malformed`, `silent` and `wrong_cluster`; the encryption failures
+    `plain`, `encrypted` and `unauthenticated`; or, for datagrams only, `unknown_key`, `forged` and
+    `replayed`.
+    """
 
 
 class FilesExhausted(msgspec.Struct, frozen=True):
-    """This process has too many open files to accept connections. It tries again."""
+    """The process has run out of file descriptors for new connections, and will keep retrying."""
 
     _logged_as = ("warning", "files_exhausted")
 
@@ -69,9 +71,16 @@ class DialResult(msgspec.Struct, frozen=True):
     """The result of one dial."""
 
     outcome: str
-    """`ok`; `refused` (no process listens), `reset` (the peer closed the connection), `timeout`,
-    `failed` (no route, or too many connections here), `rejected:REASON`. REASON is `other`
-    (another node has the address), `self`, `cluster`, `foreign`, or a reason sent by the peer."""
+    """How the dial ended.
+
+    - `ok`: the handshake succeeded.
+    - `refused`: no process is listening.
+    - `reset`: the peer closed the connection.
+    - `timeout`: the peer didn't respond in time.
+    - `failed`: there is no route, or this node has too many connections.
+    - `rejected:REASON`: REASON is `other` (a different node has the address), `self`, `cluster`,
+      `foreign`, or a reason sent by the peer.
+    """
     node_id: NodeId | None = None
-    """The node that answered."""
+    """The node that responded."""
     boot: BootId | None = None

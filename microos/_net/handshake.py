@@ -1,32 +1,33 @@
-"""The handshake of two nodes on a new connection, and its orderly end.
+"""The handshake on a new connection between two nodes, and its graceful close.
 
-    dialler                                acceptor
+    dialer                                 acceptor
       preface, Hello ─────────────────────▶
-                     ◀───────────────────── preface, Hello    (or Bye with a reason to refuse)
-      Use, frames … ──────────────────────▶                   (or Bye: it only probed the address)
+                     ◀───────────────────── preface, Hello    (or Bye, with a reason for rejection)
+      UseLink, frames … ──────────────────▶                   (or Bye, if it was only a probe)
                      ◀───────────────────── frames …
 
-With a secret, a TLS handshake comes first and protects all of these messages (`tls_stream.py`).
+If the cluster has a secret, a TLS handshake comes first and protects all of these messages
+(`tls_stream.py`).
 
-The dialler decides whether the connection becomes a link, after it has read the Hello of the other
-node. Dialling only to check an address therefore never disturbs a link in use.
+The dialer decides whether the connection becomes a link after it has read the peer's `Hello`, so
+dialing just to probe an address never disturbs an active link.
 
-`Bye` is the last frame of its sender, and the receiver then closes the connection. The sender keeps
-reading until that happens, so that a reset destroys no data in flight.
+`Bye` is its sender's last frame, and the receiver responds by closing the connection. The sender
+keeps reading until then, so that a TCP reset can't destroy data in flight.
 
-`AdmissionRequest` replaces Hello on a connection of a machine that does not have the keys of the cluster
+A machine that doesn't have the cluster's keys yet sends `AdmissionRequest` instead of `Hello`
 (`_cluster/admission/admission.py`).
 
-Messages of channel `LINK`, MessagePack arrays `[kind, …]`:
+Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 
 | kind | message | fields |
 |---|---|---|
-| 0 | Hello | node, boot, name, address, label, cluster, version, service, age |
-| 1 | Use | – |
-| 2 | Admit | member, token |
-| 3 | Admitted | secrets, number, traffic key, changes, members |
-| 9 | Probe | number |
-| 10 | Ack | number |
+| 0 | Hello | node ID, boot ID, name, address, label, cluster, version, service, age |
+| 1 | UseLink | – |
+| 2 | AdmissionRequest | member, token |
+| 3 | AdmissionResponse | secrets, number, traffic key, changes, members |
+| 9 | LinkProbe | number |
+| 10 | LinkAck | number |
 | 12 | Bye | reason |
 """
 
@@ -47,7 +48,7 @@ from microos._net.wire import Channel, FrameReader
 from microos.errors import RemoteProtocolError
 
 CHUNK = 64 * limits.KIB
-"""Largest single read [bytes]."""
+"""Maximum bytes per read."""
 
 MESSAGE_MAX = limits.FRAME_HEADER + wire.BODY_MAX[Channel.LINK]
 NODE_TEXT = 64
@@ -58,85 +59,85 @@ _Reason = Annotated[str, msgspec.Meta(pattern="^[a-z_]{1,32}$")]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Introduces a node. The first frame in each direction."""
+    """Introduces a node. This is the first frame in each direction."""
 
     node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_TEXT)]
     boot: Annotated[BootId, msgspec.Meta(ge=1)]
     name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     address: Address
-    """The address on which this node listens. The source address of its connection differs."""
+    """The address that the node listens on, as opposed to its connection's source address."""
     label: Annotated[str, msgspec.Meta(max_length=limits.LABEL_LENGTH)]
-    """The full cluster label. The preface has only 32 bits of its hash."""
+    """The full cluster label, of which the preface carries only a 32-bit hash."""
     cluster: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    """The cluster id; empty before bootstrap."""
+    """The cluster ID, which is empty before bootstrap."""
     version: int = wire.VERSION
-    """The newest protocol version that the node supports."""
+    """The highest protocol version that the node supports."""
     service: Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)] = ""
-    """The first service of the process, for the rules of access."""
+    """The process's first service, which identifies it to the authorization policy."""
     age: float = 0.0
-    """How long the process has run [s]. Of two processes with one id, the younger one ends."""
+    """The process's uptime in seconds. If two processes share a node ID, the younger one exits."""
 
 
 class UseLink(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The dialler uses this connection as the link."""
+    """Tells the acceptor that the dialer will use this connection as the link."""
 
 
 class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
-    """A member, as the cluster has registered it."""
+    """A member's entry in the cluster's admission registry."""
 
     node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=32)]
     name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     key: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
-    """Its `MemberKey.public`."""
+    """The member's `MemberKey.public`."""
     address: Address
-    """Its address when it joined."""
+    """The member's address at the time it joined."""
     services: tuple[str, ...] = ()
-    """The services that it may announce. Empty: all."""
+    """The services that the member may announce. Empty means that it may announce any."""
     token: bytes = b""
-    """SHA-256 of the secret of its join token."""
+    """The SHA-256 of its join token's secret."""
     since: int = 0
-    """When it has joined [s since 1970]."""
+    """When the member joined, as Unix time."""
     revoked: int = 0
-    """When it was excluded [s since 1970]; 0: it is a member."""
+    """When the member was revoked, as Unix time, or 0 if it hasn't been."""
 
 
 class AdmissionRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Asks for the keys of the cluster: for a new member, or for one that was away."""
+    """Requests the cluster's keys, for a new member or for one that has been offline."""
 
     member: RegisteredMember
     token: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """The secret of a join token. Empty: it is a member."""
+    """The secret of a join token, or empty if the sender is already a member."""
 
 
 class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The keys and the members of the cluster."""
+    """The cluster's keys and registered members."""
 
     secrets: Annotated[tuple[_Key, ...], msgspec.Meta(min_length=1, max_length=limits.KEYS_MAX)]
-    """The first one seals stored values. The others open what they have sealed earlier."""
+    """The first secret encrypts stored values, and the others decrypt older ones."""
     number: int
     traffic: _Key
-    """It seals all traffic. `number` increases when it is replaced."""
+    """The key that encrypts all traffic. `number` increases each time it is rotated."""
     changes: int
-    """How often the members had changed."""
+    """How many times the membership has changed."""
     members: tuple[RegisteredMember, ...]
 
 
 class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Asks for a sign of life. Any frame answers it, and an `LinkAck` does so at the latest."""
+    """A liveness probe. Any frame counts as a response, and `LinkAck` guarantees one."""
 
     number: int
 
 
 class LinkAck(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Answers a `LinkProbe`."""
+    """Acknowledges a `LinkProbe`."""
 
     number: int
 
 
 class Bye(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """The last frame of its sender.
+    """The sender's last frame.
 
-    The reason is `leave`, `duplicate`, `protocol`, or why a Hello was refused.
+    `reason` is `leave`, `duplicate`, `protocol`, or the reason for rejecting a `Hello`.
     """
 
     reason: _Reason
@@ -148,7 +149,7 @@ decode_link_message: Decoder[LinkMessage] = Decoder(LinkMessage)
 
 
 def link_frame(message: LinkMessage) -> bytes:
-    """Return a link message as an encoded frame."""
+    """Encode a link message as a frame."""
     return wire.pack_frame(Channel.LINK, encode(message))
 
 
@@ -158,25 +159,23 @@ def is_valid_hello(address: Address) -> bool:
 
 
 class HandshakeConnection:
-    """A new stream, read message by message until the handshake is done."""
+    """A new stream, which is read one message at a time until the handshake completes."""
 
     def __init__(self, stream: ByteStream) -> None:
         self.stream = stream
         self.certified_node: str | None = None
-        """The node id in the peer's certificate, "" for the command line, None on a plain
-        stream."""
+        """The node ID in the peer's certificate: "" for the CLI, or None without TLS."""
         self.certified_service = ""
-        """The service, or else the name of the node, in the same certificate."""
+        """The service in that certificate, or the node's name if it has no service."""
         self.certified_key = b""
-        """The public key in the same certificate."""
+        """The public key in that certificate."""
         self.reader = FrameReader()
         self._frames: deque[tuple[Channel, bytes]] = deque()
 
     async def first_bytes(self) -> bytes:
-        """Return the 8 bytes of the preface, or fewer if they cannot be a preface.
+        """Return the 8 bytes of the preface, or fewer if they can't be one.
 
-        Never reads beyond the preface, because a TLS session may have to read the bytes that
-        follow.
+        This never reads past the preface, because a TLS session may need the bytes that follow.
         """
         head = b""
         while len(head) < wire.PREFACE_SIZE and not (len(head) >= 4 and head[:2] != wire.MAGIC):
@@ -187,11 +186,11 @@ class HandshakeConnection:
         return head
 
     async def seal(self, session: TlsSession, clock: Clock, received: bytes = b"") -> None:
-        """Start TLS on the stream. `received` holds the bytes already read from it.
+        """Upgrade the stream to TLS. `received` holds any bytes that were already read.
 
         Raises:
-            DecryptionError: The peer does not use TLS, or does not belong to this cluster.
-            trio.BrokenResourceError: The connection ended first.
+            DecryptionError: If the peer doesn't speak TLS or doesn't belong to this cluster.
+            trio.BrokenResourceError: If the connection closes during the handshake.
         """
         sealed = await start_tls(self.stream, session, clock, received)
         self.stream = sealed
@@ -202,8 +201,8 @@ class HandshakeConnection:
         """Return the next link message.
 
         Raises:
-            RemoteProtocolError: The peer sent something else.
-            trio.BrokenResourceError: The connection ended first.
+            RemoteProtocolError: If the peer sends anything else.
+            trio.BrokenResourceError: If the connection closes first.
         """
         size = 0
         while not self._frames:
@@ -212,7 +211,7 @@ class HandshakeConnection:
                 raise trio.BrokenResourceError("the connection ended during the handshake")
             self._frames.extend(self.reader.feed(data))
             size += len(data)
-            if not self._frames and size > MESSAGE_MAX:  # Unknown peers get no large buffer.
+            if not self._frames and size > MESSAGE_MAX:  # Don't buffer much for an unknown peer.
                 raise RemoteProtocolError(
                     f"expected a link message, found {size} bytes of another frame"
                 )
@@ -224,15 +223,15 @@ class HandshakeConnection:
         return decode_link_message(body)
 
     def take_frames(self) -> list[tuple[Channel, bytes]]:
-        """Return the frames that arrived together with the last message, and forget them."""
+        """Remove and return the frames that arrived along with the last message."""
         frames = list(self._frames)
         self._frames.clear()
         return frames
 
     async def send_and_close(self, data: bytes) -> None:
-        """Send the last data, wait until the peer closes, then close. The caller sets a timeout.
+        """Send final data, wait for the peer to close, then close. The caller sets the timeout.
 
-        Closing with unread input would reset the connection, and the reset could overtake the data.
+        Closing with unread input would send a TCP reset, which could overtake the data.
         """
         await self.stream.send_all(data)
         while await self.stream.receive_some(CHUNK):
@@ -241,12 +240,12 @@ class HandshakeConnection:
 
 
 async def introduce(connection: HandshakeConnection, label: int, me: Hello) -> Hello | Bye:
-    """Exchange Hellos on a connection that we dialled; return the peer's Hello, or its Bye.
+    """Send our `Hello` on an outbound connection, and return the peer's `Hello` or `Bye`.
 
     Raises:
-        WrongClusterError: The peer belongs to another cluster.
-        RemoteProtocolError: The peer is not a microos node.
-        trio.BrokenResourceError: The peer closed the connection.
+        WrongClusterError: If the peer belongs to another cluster.
+        RemoteProtocolError: If the peer isn't a microos node.
+        trio.BrokenResourceError: If the peer closes the connection.
     """
     await connection.stream.send_all(wire.pack_preface(label) + link_frame(me))
     head = await connection.first_bytes()
@@ -260,11 +259,11 @@ async def introduce(connection: HandshakeConnection, label: int, me: Hello) -> H
 
 
 def unpack_first_bytes(head: bytes, label: int) -> int:
-    """Return the flags of the preface.
+    """Validate the preface and return its flags.
 
     Raises:
-        WrongClusterError: The peer belongs to a cluster with another label.
-        RemoteProtocolError: The bytes are not a microos preface.
+        WrongClusterError: If the peer's cluster has a different label.
+        RemoteProtocolError: If the bytes aren't a microos preface.
     """
     if len(head) < wire.PREFACE_SIZE:
         raise RemoteProtocolError(f"expected the preface of microos, found {head!r}")

@@ -1,18 +1,19 @@
-"""One connection in use as a link: writes queued frames, delivers received ones, detects silence.
+"""A connection in use as a link, with its reader, writer and liveness checks.
 
-    outbox ─┐                       ┌─▶ Probe: answer with Ack · Ack · Bye: end
-    Probe,  ├─▶ stream ─────────────┤
-    Ack     ┘                       └─▶ every other frame ─▶ `frame`
+    outbox    ─┐                    ┌─▶ LinkProbe: send LinkAck · Bye: close
+    LinkProbe, ├─▶ stream ──────────┤
+    LinkAck   ─┘                    └─▶ every other frame ─▶ `frame`
 
-A node may have two connections to the same peer. `peer.py` decides which of them is the link and
-writes the outbox.
+A node may have two connections to the same peer. `peer.py` decides which one is the link and
+drains the outbox.
 
-Silence alone never ends a link, because a process that holds the GIL or is stopped is silent too,
-and the calls in flight must survive that. After an unanswered probe the link is reset only if
+Silence alone never closes a link, because a process that is holding the GIL or has been suspended
+is silent too, and in-flight calls must survive that. After an unacknowledged probe, the link is
+reset only if
 
-- the peer's host no longer acknowledges data, so it is gone or unreachable; or
-- the process has completed handshakes on new connections during two probes, so it is running and
-  something in between, such as a proxy, swallows the data of this one.
+- the peer's host no longer acknowledges TCP data, which means that it is down or unreachable; or
+- the peer has completed handshakes on new connections during two probes, which means that it is
+  running and a middlebox, such as a proxy, is blackholing this connection.
 """
 
 from __future__ import annotations
@@ -41,42 +42,43 @@ from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 
 SILENCE = 10.0
-"""A link that received nothing for this long is probed [s]."""
+"""Seconds without incoming data after which a link is probed."""
 
 PROBE_WAIT = 5.0
 """Seconds to wait for any data after a probe. A vanished host is thus detected within 15 s."""
 
 SUSPECT_PROBE_WAIT = 1.0
-"""The same, for a link that may be broken [s]."""
+"""The shorter wait that applies to a link that is suspected of being broken."""
 
 HANDSHAKES_MAX = 2
-"""A silent link is broken once its peer has completed this many handshakes elsewhere. After a
-single one, the peer may just have become busy."""
+"""A silent link counts as broken once its peer has completed this many handshakes on other
+connections. One isn't enough, because the peer may have become busy right after it.
+"""
 
 LATE = 1.0
-"""A timer that fires this late [s] shows that this process was paused. Data that the peer sent
-meanwhile is still unread."""
+"""A timer that fires this many seconds late means that our own process was paused, so the peer's
+data may still be unread.
+"""
 
 LINGER = 2.0
-"""A replaced link is still read for this long [s]."""
+"""Seconds for which a replaced link is still read."""
 
 WRITE_MAX = 256 * limits.KIB
-"""Frames are joined into writes of up to this size [bytes]. A larger frame is written alone."""
+"""Frames are coalesced into writes of up to this many bytes. A larger frame is written alone."""
 
 CONTROL_FRAMES_MAX = 16
-"""Probes and Acks queued on one link. Bounds the memory for a peer that sends probes but does
-not read."""
+"""Maximum probes and acks queued per link, which bounds memory if a peer probes but never reads."""
 
 
 class PeerLink:
-    """A connection to one process.
+    """A connection to one peer process.
 
     Args:
-        hello: The Hello of the peer.
-        inbound: Whether the peer dialled.
-        our_boot: The boot id of this process.
-        on_silent: Called after each unanswered probe that leaves the link open. It should dial the
-            peer, and call `probe_now` if the handshake succeeds.
+        hello: The peer's `Hello`.
+        inbound: Whether the peer opened the connection.
+        our_boot: This process's boot ID.
+        on_silent: Called after each unacknowledged probe that leaves the link open. It should dial
+            the peer, and call `probe_now` if the handshake succeeds.
     """
 
     def __init__(
@@ -97,7 +99,7 @@ class PeerLink:
         self.inbound = inbound
         self.dialler = hello.boot if inbound else our_boot
         self.outbox: FrameQueue | None = None
-        """The peer's outbox while this connection is the link in use."""
+        """The peer's outbox, for as long as this connection is the active link."""
         self.received_bye = False
         self.sent_bye = False
         self.ended = False
@@ -108,28 +110,28 @@ class PeerLink:
         self._scope = trio.CancelScope()
         self._awake = trio.Event()
         self._idle = False
-        """Whether the writer waits for data."""
+        """Whether the writer is waiting for data."""
         self._unsent = b""
-        """The rest of an early write that the socket did not accept."""
+        """The part of an inline write that the socket didn't accept."""
         self._must_flush = False
-        """Whether the stream has such a rest itself, because it has encrypted it."""
+        """Whether the stream itself has buffered such a remainder, having already encrypted it."""
         self._control: deque[bytes] = deque()
         self._bye_reason = ""
         self._discards_input = False
         self._cut = False
         self._on_silent = on_silent
         self._handshakes = 0
-        """Handshakes that the peer has completed on other connections during this silence."""
+        """Handshakes that the peer has completed on other connections while this one is silent."""
         self._probes = 0
         self._probe_deadline: float | None = None
         self._undo_timer: Callable[[], None] = do_nothing
 
     @property
     def is_clean(self) -> bool:
-        """Whether one side has sent Bye."""
+        """Whether either side has sent `Bye`."""
         return self.received_bye or self.sent_bye
 
-    # The two tasks.
+    # The reader and writer tasks.
 
     async def read(
         self,
@@ -137,16 +139,16 @@ class PeerLink:
         calls: Callable[[list[bytes]], None],
         malformed: Callable[[], None],
     ) -> bool:
-        """Deliver all frames until the connection ends.
+        """Deliver incoming frames until the connection closes.
 
         Args:
-            frame: Receives each frame. A `RemoteProtocolError` from it ends the link.
-            calls: Receives consecutive frames of calls together, so that their answers leave
-                together.
-            malformed: Called once if the peer violates the protocol, before Bye is queued.
+            frame: Called with each frame. Raising `RemoteProtocolError` closes the link.
+            calls: Called with each run of consecutive RPC frames, so that their responses can be
+                batched too.
+            malformed: Called once if the peer violates the protocol, before `Bye` is queued.
 
         Returns:
-            True to close the stream, False to reset it.
+            True if the stream should be closed gracefully, or False if it should be reset.
         """
         self._check_silence()
         try:
@@ -184,9 +186,9 @@ class PeerLink:
         frame: Callable[[Channel, bytes], None],
         calls: Callable[[list[bytes]], None],
     ) -> bool:
-        """Deliver frames in order; return whether Bye was among them."""
+        """Deliver frames in order, and return whether `Bye` was among them."""
         bodies: list[bytes] = []
-        rpc = Channel.RPC  # Reading the member of an Enum takes longer than the rest of the loop.
+        rpc = Channel.RPC  # The enum lookup would cost more than the rest of the loop.
         for channel, body in frames:
             if channel is rpc:
                 bodies.append(body)
@@ -194,7 +196,7 @@ class PeerLink:
             if bodies:
                 self._deliver_calls(bodies, calls)
                 bodies = []
-            if self._discards_input:  # The previous frame has ended this link.
+            if self._discards_input:  # The previous frame closed this link.
                 return False
             self.frames_in += 1
             if channel is not Channel.LINK:
@@ -211,12 +213,12 @@ class PeerLink:
             calls(bodies)
 
     def _receive(self, body: bytes) -> bool:
-        """Process a link message; return whether it was Bye."""
+        """Process a link message, and return whether it was `Bye`."""
         match decode_link_message(body):
             case LinkProbe(number):
                 self.send_control(link_frame(LinkAck(number)))
             case LinkAck():
-                pass  # Any received data counts as the answer.
+                pass  # Receiving any data at all has already satisfied the probe.
             case Bye():
                 self.received_bye = True
             case other:
@@ -226,10 +228,10 @@ class PeerLink:
         return self.received_bye
 
     async def write(self) -> None:
-        """Write queued data until the link ends. The reader finds out why it ended.
+        """Write queued data until the link closes, leaving it to the reader to report why.
 
-        For speed, frames pass through no lock and no channel. All frames that are queued meanwhile
-        leave in one write, without added delay.
+        For speed, frames pass through neither a lock nor a channel. Whatever is queued during one
+        write is coalesced into the next, without any added delay.
         """
         try:
             while not self.ended and not self.sent_bye:
@@ -247,7 +249,7 @@ class PeerLink:
             pass
 
     def _gather(self) -> list[bytes]:
-        """Return the data for the next write: link messages, then the outbox, then Bye."""
+        """Return the data for the next write: link messages, then the outbox, then `Bye`."""
         outbox = self.outbox
         if outbox is not None and outbox.on_drained is not None and not outbox.bulk_bytes:
             refill, outbox.on_drained = outbox.on_drained, None
@@ -262,9 +264,9 @@ class PeerLink:
         return frames
 
     def wake(self) -> None:
-        """Write the queued frames at once, or let the writer do it if the socket is full or busy.
+        """Write the queued frames inline, or wake the writer if the socket is full or busy.
 
-        The writer would need two turns of the event loop.
+        Writing inline saves the two event loop iterations that the writer task would need.
         """
         has_waiter = self.outbox is not None and self.outbox.on_drained is not None
         if self._idle and self.stream.sends_at_once and not (self._awake.is_set() or has_waiter):
@@ -289,33 +291,33 @@ class PeerLink:
     # Closing.
 
     def retire(self) -> None:
-        """Stop writing the outbox; keep reading for `LINGER` seconds."""
+        """Stop draining the outbox, but keep reading for `LINGER` seconds."""
         self.outbox = None
         self._clock.call_at(self._clock.now() + LINGER, self._scope.cancel)
 
     def close(self, reason: str, *, discard: bool) -> None:
-        """Send Bye; keep reading until the peer closes or `LINGER` seconds have passed.
+        """Send `Bye`, and keep reading until the peer closes or `LINGER` seconds have passed.
 
         Args:
-            discard: Discard all further input.
+            discard: Whether to discard all further input.
         """
         self._discards_input |= discard
         self.send_bye(reason)
         self.retire()
 
     def send_bye(self, reason: str) -> None:
-        """Send Bye after the queued frames. The peer then closes the connection."""
+        """Send `Bye` after the queued frames, which makes the peer close the connection."""
         self._bye_reason = self._bye_reason or reason
         self._awake.set()
 
     def cut(self) -> None:
-        """Reset the connection now."""
+        """Reset the connection immediately."""
         self._cut = self._discards_input = True
         self.outbox = None
         self._scope.cancel()
 
     def finish(self) -> None:
-        """Stop the timer and the writer, after the reader has ended."""
+        """Stop the timer and the writer once the reader has exited."""
         self.ended = True
         self._undo_timer()
         self._awake.set()
@@ -323,10 +325,11 @@ class PeerLink:
     # Liveness.
 
     def probe_now(self, *, has_spare: bool = False) -> None:
-        """Probe now, with a short timeout. Called after a handshake on another connection.
+        """Probe immediately with a short timeout, after a handshake on another connection.
 
         Args:
-            has_spare: The peer uses that other connection, so it may have lost this one.
+            has_spare: Whether the peer is using that other connection, which suggests that it has
+                lost this one.
         """
         if (
             self._probe_deadline is None
@@ -338,7 +341,7 @@ class PeerLink:
             self._handshakes = HANDSHAKES_MAX
 
     def _check_silence(self) -> None:
-        """Probe a silent link, or reset it if it is known to be broken. Called by a timer."""
+        """Timer callback: probe a silent link, or reset it if it is known to be broken."""
         if self.ended:
             return
         now = self._clock.now()

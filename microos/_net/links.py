@@ -1,18 +1,19 @@
-"""The links between this node and all others: dialled on demand, accepted, replaced and closed.
+"""Manages this node's links to its peers: dialing on demand, accepting, replacing and closing.
 
-    send ─▶ outbox ─▶ writer ─▶ stream ─▶ reader ─▶ on_frame(channel, node, boot, body)
-              │ bounded; urgent first
-              └ no link: dial; refused while the outbox is full or the dial backs off
+    send ─▶ outbox ─▶ writer ─▶ stream ─▶ reader ─▶ on_frame(channel, node_id, boot, body)
+              │ bounded; urgent frames first
+              └ dials if there is no link; drops while the outbox is full or the dial backs off
 
-There is one link per pair of processes, identified by node id and boot id. `peer.py` chooses it if
-there are two connections, `link.py` reads and writes it, and `handshake.py` establishes it.
+There is one link per pair of processes, identified by node ID and boot ID. `handshake.py`
+establishes it, `peer.py` picks it when there are two connections, and `link.py` reads and writes
+it.
 
-Invalid input is counted, ends its connection and reaches no other component. It may come from a
-browser, a port scanner, a node of another cluster, or a peer with corrupted memory. With a
-`sealer`, all connections use TLS. The only exception is the Unix socket of the command line.
+Invalid input, whether from a browser, a port scanner, another cluster or a peer with corrupted
+memory, is counted and closes its connection without reaching any other component. With a
+`tls_factory`, every connection uses TLS except the CLI's Unix socket.
 
-The number of accepted connections in their handshake is limited. For a further one, the source with
-the most of them loses its oldest one. A flood of connections thus cannot lock out other sources.
+The number of concurrent inbound handshakes is limited. At the limit, the source with the most of
+them loses its oldest, so a connection flood can't lock out other sources.
 """
 
 from __future__ import annotations
@@ -59,52 +60,54 @@ from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 HANDSHAKE_TIMEOUT = 2.0
-"""From accepting a connection to its `UseLink` [s]."""
+"""Seconds allowed between accepting a connection and receiving its `UseLink`."""
 
 DIAL_TIMEOUT = 1.0
-"""For a dial started by `send` [s]."""
+"""Timeout in seconds for a dial triggered by `send`."""
 
 MUTUAL = ("self", "other_cluster")
-"""Objections that the dialler makes as well, once it has the Hello of the acceptor. So both nodes
-can report the other one."""
+"""Rejection reasons that the dialer also detects from the acceptor's `Hello`. We send ours anyway,
+so that both nodes can report the problem.
+"""
 
 PART_TIMEOUT = 1.0
-"""Longest wait for the peer to close a connection that did not become a link [s]."""
+"""Seconds to wait for the peer to close a connection that didn't become a link."""
 
 HTTP_TIMEOUT = 0.1
-"""The same for an HTTP client, which waits for this side to close [s]."""
+"""The shorter wait for an HTTP client, which expects us to close first."""
 
 ACCEPT_BACKOFF = 0.1
-"""Pause after a failed accept [s]."""
+"""Seconds to wait after a failed accept."""
 
 FOREIGN_INTERVAL = 60.0
-"""Foreign data from one source is reported at most once in this time [s], but always counted."""
+"""Minimum seconds between reports of foreign traffic from one source. All of it is counted."""
 
 SOURCES_MAX = 16
-"""Maximum number of sources that are reported in this time. The addresses of datagrams can be
-forged. So without a limit, a flood of them would fill the log."""
+"""Maximum number of sources reported per interval. Datagram source addresses can be spoofed, so
+without this limit a flood could fill the log.
+"""
 
 
 @dataclass(eq=False, repr=False)
 class LinkManager:
-    """All links of one node.
+    """Owns all of a node's links.
 
     Args:
-        me: Returns the current Hello of this node. Its node id and boot id never change.
+        me: Returns this node's current `Hello`, whose node ID and boot ID never change.
         label: Hash of the cluster label.
-        address_of: Returns the address of a node, or None if it is unknown.
-        on_frame: Called immediately with (channel, node, boot, body) for each frame, in order. A
-            `RemoteProtocolError` from it ends the link.
-        on_calls: The same for consecutive frames of calls: (node, boot, bodies).
-        on_note: Called with each note, after the change that it reports.
-        on_error: Called with ("links", exception) for an unexpected exception. Only the connection
-            concerned has ended.
-        on_control: Serves one connection of the command line. None refuses them.
-        admit: Returns "" to accept a Hello, or the reason to refuse it (a–z and _). Called with the
-            Hello and the public key in the certificate of its sender.
-        on_admission: Returns the answer to a machine that lacks the keys of the cluster. None: the
-            cluster has no join tokens.
-        sealer: Wraps every connection in TLS. None if the cluster has no secret.
+        address_of: Returns a node's address, or None if it is unknown.
+        on_frame: Called synchronously with (channel, node_id, boot, body) for each frame, in order.
+            Raising `RemoteProtocolError` closes the link.
+        on_calls: Like `on_frame`, but called with (node_id, boot, bodies) for a run of RPC frames.
+        on_note: Called with each diagnostic event, after the change that it reports.
+        on_error: Called with ("links", exception) after an unexpected exception, which closes only
+            the affected connection.
+        on_control: Serves a CLI connection. If None, such connections are rejected.
+        admit: Called with a `Hello` and the public key in its sender's certificate. Returns "" to
+            accept it, or else a rejection reason made of lowercase letters and underscores.
+        on_admission: Returns the response to a machine that lacks the cluster's keys, or is None if
+            the cluster doesn't use join tokens.
+        tls_factory: Wraps every connection in TLS, or is None if the cluster has no secret.
     """
 
     me: Callable[[], Hello]
@@ -129,14 +132,14 @@ class LinkManager:
         self._peers: dict[NodeId, Peer] = {}
         self._open: dict[HandshakeConnection, None] = {}
         self._handshakes: dict[HandshakeConnection, None] = {}
-        """The accepted connections whose handshake is not done, the oldest first."""
+        """Inbound connections that are still in their handshake, oldest first."""
         self._live: dict[PeerLink, None] = {}
         self._dialling = 0
         self._leaving = False
         self._ended = trio.Event()
         self._sources: dict[str, float] = {}
         self._exhausted_until = 0.0
-        """Until then, missing file descriptors are not reported again [s]."""
+        """File descriptor exhaustion isn't reported again before this time."""
         self.counters: Counter[str] = Counter()
 
     # Public operations.
@@ -150,19 +153,19 @@ class LinkManager:
         urgent: bool = False,
         bulk: bool = False,
     ) -> bool:
-        """Queue one frame for a node. Never blocks. Dials the node if there is no link.
+        """Queue a frame for a node without blocking, and dial the node if there is no link.
 
         Args:
-            body: 1 byte up to the channel's limit in `wire.BODY_MAX`.
-            urgent: Send it before all frames that are not urgent.
-            bulk: Send it after all frames that are not bulk.
+            body: At least 1 byte, and at most the channel's limit in `wire.BODY_MAX`.
+            urgent: Send the frame ahead of all non-urgent frames.
+            bulk: Send the frame after all non-bulk frames.
 
         Returns:
-            False if the frame was dropped: the outbox is full, the address is unknown, or dialling
-            is in backoff. True means only that delivery is attempted.
+            False if the frame was dropped because the outbox is full, the address is unknown, or
+            dialing is backing off. True means only that delivery will be attempted.
 
         Cost:
-            One CRC and one copy of the body, and a system call if the socket is free.
+            One CRC and one copy of the body, plus a system call if the socket is idle.
         """
         assert 0 < len(body) <= wire.BODY_MAX[channel]
         return self.send_each(node_id, channel, (body,), urgent=urgent, bulk=bulk) == 1
@@ -176,9 +179,9 @@ class LinkManager:
         urgent: bool = False,
         bulk: bool = False,
     ) -> int:
-        """Queue frames for a node, in order; return how many were accepted, counted from the first.
+        """Queue frames for a node in order, and return the length of the accepted prefix.
 
-        Like repeated calls of `send`, but the node is looked up only once.
+        This is equivalent to calling `send` repeatedly, but looks up the node only once.
         """
         taken = 0
         peer = self._peers.get(node_id)
@@ -191,8 +194,7 @@ class LinkManager:
                 if taken and peer.link is not None:
                     peer.link.wake()
         except Exception as error:
-            # Handled here for all channels, because the caller may be the Raft driver or a user's
-            # task.
+            # Never propagate, because the caller may be the Raft driver or an application task.
             self._fault(error)
             if peer is not None and peer.link is not None:
                 peer.link.cut()
@@ -204,8 +206,8 @@ class LinkManager:
         """Return whether bulk frames are queued for a node.
 
         Args:
-            on_drained: If so, it is called once they have been written. It replaces an earlier
-                callback, and isn't called if the link is lost.
+            on_drained: If there are, this is called once they have been written. It replaces any
+                earlier callback, and isn't called if the link is lost.
         """
         peer = self._peers.get(node_id)
         if peer is None or not peer.outbox.bulk_bytes:
@@ -214,16 +216,16 @@ class LinkManager:
         return True
 
     async def dial(self, address: Address, node_id: NodeId | None, timeout: float) -> DialResult:
-        """Open a new connection to find out whether a node, and which one, has this address.
+        """Open a new connection to find out which node, if any, is at an address.
 
-        The connection becomes the link if there is no link to that process. An existing link stays
-        and is probed at once. `run` must be running.
+        The connection becomes the link unless there already is one to that process, in which case
+        the existing link is kept and probed immediately. `run` must be running.
 
         Args:
             address: A numeric address.
-            node: The expected node; another node results in `rejected:other`. None accepts any
-                node.
-            timeout: For the whole operation [s].
+            node_id: The expected node, or None to accept any. A different node results in
+                `rejected:other`.
+            timeout: Seconds allowed for the whole operation.
         """
         result = DialResult("timeout")
         if self._nursery is None or self._leaving or self._is_full():
@@ -238,10 +240,10 @@ class LinkManager:
         return result
 
     def close(self, node_id: NodeId, reason: str) -> None:
-        """End the link to a node with `Bye(reason)` and drop its queued frames.
+        """Close the link to a node with `Bye(reason)`, and drop its queued frames.
 
         Args:
-            reason: A short identifier, a–z and _.
+            reason: A short identifier made of lowercase letters and underscores.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.link is None:
@@ -252,18 +254,18 @@ class LinkManager:
         self.on_note(LinkLost(node_id, boot, clean=True))
 
     def reset_backoff(self, node_id: NodeId) -> None:
-        """End the dial backoff of a node, because gossip found it alive."""
+        """Reset the dial backoff for a node that gossip has found to be alive."""
         peer = self._peers.get(node_id)
         if peer is not None:
             peer.reset_backoff()
 
     async def bye(self, timeout: float) -> None:
-        """Send the queued frames and `Bye(leave)` on all links; wait until the peers close them.
+        """Flush all links, send `Bye(leave)`, and wait for the peers to close them.
 
-        From now on, nothing is sent, dialled or accepted.
+        Nothing is sent, dialed or accepted afterward.
 
         Args:
-            timeout: Links that are still open after this time are reset [s].
+            timeout: Seconds after which any links that are still open are reset.
         """
         self._leaving = True
         for link in list(self._live):
@@ -281,16 +283,16 @@ class LinkManager:
         return peer is not None and peer.link is not None
 
     def outboxes(self) -> dict[NodeId, FrameQueue]:
-        """Return the outbox of each node that has a link, by node id."""
+        """Return the outbox of every linked node, keyed by node ID."""
         peers = sorted(self._peers.items())
         return {node_id: peer.outbox for node_id, peer in peers if peer.link is not None}
 
     # Accepting.
 
     async def run(self, *listeners: StreamListener) -> None:
-        """Accept connections and serve all links until cancelled; then reset every link.
+        """Accept connections and serve all links until cancelled, then reset every link.
 
-        If a listener is closed, existing links continue.
+        Closing a listener doesn't affect existing links.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -300,7 +302,7 @@ class LinkManager:
                         nursery.start_soon(self._accept, listener, nursery)
                     await trio.Event().wait()
                 finally:
-                    # Other tasks can still send while the links end.
+                    # Other tasks may still call `send` while the links shut down.
                     self._leaving = True
                     self._nursery = None
         finally:
@@ -318,7 +320,7 @@ class LinkManager:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     self._note_exhausted()
                     if self._handshakes:
-                        self._drop_handshake()  # The next connection can use its descriptor.
+                        self._drop_handshake()  # Free a descriptor for the next connection.
                         continue
                 else:
                     self._fault(error)
@@ -336,14 +338,14 @@ class LinkManager:
             nursery.start_soon(self._handle_accepted, connection)
 
     def _drop_handshake(self) -> None:
-        """End the oldest handshake of the source that has the most."""
+        """Drop the oldest handshake from the source that has the most."""
         sources = Counter(connection.stream.peer.host for connection in self._handshakes)
         [(crowd, _)] = sources.most_common(1)
         self.counters["links.crowded"] += 1
         self._drop(next(c for c in self._handshakes if c.stream.peer.host == crowd))
 
     async def _handle_accepted(self, connection: HandshakeConnection) -> None:
-        """Serve one accepted connection. An exception ends only this connection."""
+        """Serve an inbound connection, containing any exception to that connection."""
         try:
             await self._serve_accepted(connection)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -354,14 +356,14 @@ class LinkManager:
             self._drop(connection)
 
     async def _serve_accepted(self, connection: HandshakeConnection) -> None:
-        """Do the handshake, then serve the connection as a link or a control connection."""
+        """Perform the handshake, then serve the connection as a link or a control connection."""
         flags, link, refused = 0, None, False
         reply, wait = b"", PART_TIMEOUT
         source = connection.stream.peer
         with self.clock.timeout_at(self.clock.now() + HANDSHAKE_TIMEOUT) as scope:
             head = await connection.first_bytes()
             if not head:
-                # An abandoned dial, or a load balancer's port check.
+                # An abandoned dial, or a load balancer's TCP health check.
                 self.counters["links.silent"] += 1
                 return
             try:
@@ -380,7 +382,7 @@ class LinkManager:
                 reply = wire.pack_preface(self.label) + link_frame(Bye("cluster"))
             except DecryptionError as error:
                 self._foreign(source, error.reason)
-                refused = True  # In a TLS connection, TLS has sent an alert.
+                refused = True  # On a TLS connection, an alert has already been sent.
                 if error.reason == "plain":
                     reply = wire.pack_preface(self.label) + link_frame(Bye("plain"))
             except RemoteProtocolError:
@@ -400,10 +402,10 @@ class LinkManager:
             await self._control(connection.stream)
 
     def _require_seal(self, connection: HandshakeConnection, flags: int) -> None:
-        """Refuse plain connections if there is a secret, except commands of the node's own user.
+        """Reject plaintext if the cluster has a secret, except for commands on the Unix socket.
 
         Raises:
-            DecryptionError: The connection must use TLS.
+            DecryptionError: If the connection isn't allowed.
         """
         is_control = bool(flags & wire.FLAG_CONTROL)
         if self.sealer is None or (is_control and connection.stream.peer == LOCAL):
@@ -411,14 +413,14 @@ class LinkManager:
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, found a plain connection", reason="plain")
         if is_control and self.on_admission is not None:
-            # Any member can make the certificate of a command line, and would act for this node.
+            # Any member can mint a CLI certificate, and could then act as this node.
             raise DecryptionError("expected commands only on the Unix socket", reason="plain")
 
     async def _answer_hello(self, connection: HandshakeConnection) -> tuple[PeerLink | None, bytes]:
-        """Answer a dialler's Hello.
+        """Respond to a dialer's `Hello`.
 
         Returns:
-            (link, b""), or (None, last data to send) if the connection does not become a link.
+            (link, b"") if the connection becomes a link, or else (None, final data to send).
         """
         preface = wire.pack_preface(self.label)
         hello = await connection.message()
@@ -430,7 +432,7 @@ class LinkManager:
         await connection.stream.send_all(preface + link_frame(self.me()))
         answer = await connection.message()
         if isinstance(answer, Bye):
-            return None, b""  # The dialler only probed the address.
+            return None, b""  # The dialer was only probing the address.
         if not isinstance(answer, UseLink):
             raise RemoteProtocolError(f"expected Use or Bye, found {type(answer).__name__}")
         if objection or self._leaving:
@@ -444,10 +446,10 @@ class LinkManager:
         await self.on_control(stream)
         await stream.aclose()
 
-    # Dialling.
+    # Dialing.
 
     def _start_dial(self, node_id: NodeId) -> Peer | None:
-        """Start to dial a node; return None if it cannot be dialled now."""
+        """Start dialing a node, or return None if it can't be dialed right now."""
         assert node_id != self.me().node_id, "a node does not link to itself"
         address = self.address_of(node_id)
         if address is None or self._nursery is None or self._leaving:
@@ -471,7 +473,7 @@ class LinkManager:
             self.on_note(DialFailed(peer.node_id, address, result.outcome))
 
     async def _connect(self, address: Address, node_id: NodeId | None) -> DialResult:
-        """Dial and do the handshake. The connection becomes the link if there is none."""
+        """Dial and perform the handshake. The connection becomes the link if there is none."""
         try:
             connection = HandshakeConnection(await self.network.dial(address))
         except ConnectionRefusedError:
@@ -486,8 +488,8 @@ class LinkManager:
             if self.sealer is not None:
                 await connection.seal(self.sealer.dial(), self.clock)
             answer = await introduce(connection, self.label, self.me())
-            # No checkpoint may follow: another task could add a link between the decision and
-            # `_link`.
+            # There must be no checkpoint from here on, or another task could add a link between our
+            # decision and `_link`.
             if isinstance(answer, Bye):
                 return DialResult(f"rejected:{answer.reason}")
             is_kept = self._nursery is not None
@@ -503,7 +505,7 @@ class LinkManager:
         except DecryptionError as error:
             self._foreign(address, error.reason)
             if self._nursery is not None:
-                # TLS sends an alert, which a reset could overtake.
+                # Close gracefully, because a reset could overtake the TLS alert.
                 is_kept = True
                 self._nursery.start_soon(self._close_dialled, connection, b"")
             return DialResult(f"rejected:{error.reason}")
@@ -520,7 +522,7 @@ class LinkManager:
     def _decide(
         self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None
     ) -> DialResult:
-        """Turn a connection that we dialled into the link, or close it with Bye."""
+        """Promote an outbound connection to the link, or close it with `Bye`."""
         outcome, bye_reason = "ok", ""
         objection = self._objection(hello, connection)
         if not objection and node_id is not None and hello.node_id != node_id:
@@ -534,7 +536,7 @@ class LinkManager:
             peer.link.probe_now()
             bye_reason = "duplicate"
         if self._nursery is None:
-            pass  # `run` has ended; the caller drops the connection.
+            pass  # `run` has exited, so the caller drops the connection.
         elif bye_reason:
             reply = link_frame(Bye(bye_reason))
             self._nursery.start_soon(self._close_dialled, connection, reply)
@@ -555,7 +557,7 @@ class LinkManager:
     # Inbound and outbound connections.
 
     def _objection(self, hello: Hello, connection: HandshakeConnection) -> str:
-        """Return the reason to refuse a Hello, or "" to accept it."""
+        """Return the reason to reject a `Hello`, or "" to accept it."""
         me = self.me()
         if hello.label != me.label:
             self._foreign(connection.stream.peer, "wrong_cluster")
@@ -569,7 +571,7 @@ class LinkManager:
         elif hello.node_id == me.node_id:
             objection = "self"
             if hello.boot != me.boot:
-                # The other process measured its age earlier. So at most one finds the other older.
+                # The peer measured its age first, so at most one of us sees the other as older.
                 self.on_note(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
         elif not is_valid_hello(hello.address):
             objection = "address"
@@ -582,13 +584,13 @@ class LinkManager:
     async def _send_and_close(
         self, connection: HandshakeConnection, reply: bytes, wait: float
     ) -> None:
-        """Send the last data on a connection that is not a link, and close it."""
+        """Send final data on a connection that isn't a link, and close it."""
         with self.clock.timeout_at(self.clock.now() + wait):
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 
     def _link(self, connection: HandshakeConnection, hello: Hello, *, inbound: bool) -> PeerLink:
-        """Make the connection a link. The caller must then run `_serve`."""
+        """Turn the connection into a link. The caller must then run `_serve`."""
         our_boot = self.me().boot
         link = PeerLink(
             connection,
@@ -616,8 +618,8 @@ class LinkManager:
             self._nursery.start_soon(self.dial, address, link.node_id, DIAL_TIMEOUT)
 
     async def _serve(self, link: PeerLink) -> None:
-        """Read and write a link until it ends."""
-        if self._nursery is not None:  # None if `run` was cancelled before this task began.
+        """Run a link's reader and writer until it closes."""
+        if self._nursery is not None:  # None if `run` was cancelled before this task started.
             self._nursery.start_soon(self._write, link)
         in_order = False
         try:
@@ -640,18 +642,18 @@ class LinkManager:
             await link.stream.aclose()
 
     async def _write(self, link: PeerLink) -> None:
-        """Write a link until it ends."""
+        """Run a link's writer until it closes."""
         try:
             await link.write()
         except Exception as error:
             self._fault(error)
-            link.cut()  # Otherwise the reader would keep alive a link that sends nothing.
+            link.cut()  # Otherwise the reader would keep a write-dead link alive.
 
     def _frame(self, link: PeerLink, channel: Channel, body: bytes) -> None:
         """Deliver one frame.
 
         Raises:
-            RemoteProtocolError: The frame violates the protocol.
+            RemoteProtocolError: If the frame violates the protocol.
         """
         if channel is Channel.CONTROL:
             raise RemoteProtocolError("expected no frame on channel CONTROL on a link, found one")
@@ -661,10 +663,10 @@ class LinkManager:
         self.on_frame(channel, link.node_id, link.boot, body)
 
     def _calls(self, link: PeerLink, bodies: list[bytes]) -> None:
-        """Deliver frames of calls.
+        """Deliver a run of RPC frames.
 
         Raises:
-            RemoteProtocolError: A frame violates the protocol.
+            RemoteProtocolError: If a frame violates the protocol.
         """
         peer = self._peers.get(link.node_id)
         if peer is not None:
@@ -676,12 +678,12 @@ class LinkManager:
         self._link_ended(link)
 
     def _link_ended(self, link: PeerLink) -> None:
-        """Remove an ended link from its peer."""
+        """Detach a closed link from its peer."""
         peer = self._peers.get(link.node_id)
         if peer is None or not peer.remove_link(link):
             return
         if link.frames_in == 0 and not link.inbound:
-            # The peer accepts and then closes. Back off as if it had refused.
+            # The peer accepted and then hung up, so back off as if it had refused.
             peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += not link.is_clean
         self._drop_outbox(peer)
@@ -700,7 +702,7 @@ class LinkManager:
         return peer
 
     def _drop_outbox(self, peer: Peer) -> None:
-        """Drop the frames queued for a node without a link; forget it if it has no backoff."""
+        """Drop the frames queued for an unlinked peer, and forget it unless it is backing off."""
         if peer.is_dialling:
             return
         self.counters["links.drops"] += len(peer.outbox)
@@ -709,7 +711,7 @@ class LinkManager:
             self._peers.pop(peer.node_id, None)
 
     def _drop(self, connection: HandshakeConnection) -> None:
-        """Remove a connection; reset it unless it was closed. Idempotent."""
+        """Forget a connection, resetting it if it is still open. Idempotent."""
         self._open.pop(connection, None)
         self._handshakes.pop(connection, None)
         connection.stream.abort()
@@ -720,12 +722,12 @@ class LinkManager:
     # Errors.
 
     def _foreign(self, source: Address, what: str) -> None:
-        """Count foreign data; report it at most once per source and minute."""
+        """Count foreign traffic, and report it at most once a minute per source."""
         self.counters[f"links.{what}"] += 1
         self.note_foreign(source, what)
 
     def note_foreign(self, source: Address, what: str) -> None:
-        """Report foreign data, including datagrams, of a few sources once per minute."""
+        """Report foreign traffic, including datagrams, subject to the rate and source limits."""
         now = self.clock.now()
         self._sources = {host: end for host, end in self._sources.items() if now < end}
         if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
@@ -734,7 +736,9 @@ class LinkManager:
         self.on_note(ForeignTraffic(source, what))
 
     def _note_exhausted(self) -> None:
-        """Count a connection that was refused because files would lack descriptors."""
+        """Count a connection that was rejected to save file descriptors, and report it
+        sparingly.
+        """
         self.counters["links.refused"] += 1
         now = self.clock.now()
         if now >= self._exhausted_until:
@@ -760,7 +764,7 @@ class LinkManager:
 
 
 def _describe(head: bytes) -> str:
-    """Return what kind of invalid connection begins with these bytes."""
+    """Classify an invalid connection by its first bytes."""
     if head[:4] in wire.HTTP_METHODS:
         return "http"
     if head.startswith(wire.TLS):

@@ -1,11 +1,11 @@
-"""The Unix socket on which a node takes commands of its own user.
+"""The Unix socket on which a node accepts commands from its own user.
 
-    DATA_DIR/control.sock                        of a node with a data directory
-    $XDG_RUNTIME_DIR/microos/LABEL-HOST:PORT     of other nodes; else a link to the socket above
-    /tmp/microos-UID/LABEL-HOST:PORT             the same, if there is no XDG_RUNTIME_DIR
+    DATA_DIR/control.sock                        for a node with a data directory
+    $XDG_RUNTIME_DIR/microos/LABEL-HOST:PORT     for other nodes, or a symlink to the above
+    /tmp/microos-UID/LABEL-HOST:PORT             the same, if XDG_RUNTIME_DIR isn't set
 
-LABEL is the hash of the cluster label. Only the user can enter the last two folders, so the command
-line can trust the sockets in them. `system.py` also compares the users of both processes.
+LABEL is the hash of the cluster label. The last two directories are private to the user, so the CLI
+can trust the sockets in them. `system.py` additionally checks the peer's credentials.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ NAME = "control.sock"
 
 
 class LocalSocket:
-    """The socket of one node. `close` removes its files.
+    """A node's Unix socket, whose files are removed by `close`.
 
     Args:
-        address: Where other nodes reach this one. It is unique in the cluster.
+        address: The node's advertised address, which is unique in the cluster.
 
     Raises:
-        OSError: There is no folder that only this user can enter, or it cannot be written.
+        OSError: If there is no writable directory that is private to this user.
     """
 
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
@@ -39,14 +39,15 @@ class LocalSocket:
         entry = _entry(cluster, address)
         if data_dir is not None:
             path = Path(data_dir).absolute() / NAME
-            with suppress(OSError):  # The path may be too long, or its file system has no sockets.
+            # The path may be too long, or its file system may lack sockets.
+            with suppress(OSError):
                 self.socket = self._bind(path)
                 self._link(entry, path)
                 return
         self.socket = self._bind(private_folder() / entry)
 
     def _bind(self, path: Path) -> socket.socket:
-        path.unlink(missing_ok=True)  # A killed process has left it.
+        path.unlink(missing_ok=True)  # Left behind by a killed process.
         bound = socket.socket(socket.AF_UNIX)
         try:
             bound.bind(str(path))
@@ -61,7 +62,7 @@ class LocalSocket:
         return bound
 
     def _link(self, entry: str, path: Path) -> None:
-        """Let the command line find the socket. Without the link, --node must name its path."""
+        """Add a symlink for the CLI to discover. Without it, `--node` must give the path."""
         with suppress(OSError):
             link = private_folder() / entry
             link.unlink(missing_ok=True)
@@ -69,18 +70,19 @@ class LocalSocket:
             self._files.append(link)
 
     def close(self) -> None:
-        """Remove the files. The listener closes the socket."""
+        """Remove the files. The socket itself is closed by the listener."""
         for path in self._files:
             with suppress(OSError):
                 path.unlink()
 
 
 def sockets(cluster: str, address: str = "") -> list[Path]:
-    """Return the sockets of this user's nodes. Some of these nodes may have been killed.
+    """Return the sockets of this user's nodes, which may include stale ones.
 
     Args:
-        address: Of the node, as `microos members` shows it. Default: all nodes, beginning with
-            that at the default port, then those with a data directory below the working directory.
+        address: The address of one node, as shown by `microos members`. By default, all nodes are
+            listed: first the one on the default port, then those whose data directory is below the
+            working directory.
     """
     if address:
         return [
@@ -92,9 +94,10 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
 
 
 def _depth(path: Path) -> float:
-    """Return how far below the working directory a node's data directory is; infinite if it isn't.
+    """Return the depth of a node's data directory below the working directory, or infinity.
 
-    Embedded nodes listen on random ports, so only this tells one project's node from another's.
+    Embedded nodes listen on random ports, so this is the only way to tell one project's node from
+    another's.
     """
     with suppress(OSError, ValueError):
         return len(path.readlink().resolve().relative_to(Path.cwd()).parts)
@@ -106,7 +109,7 @@ def _entry(cluster: str, address: str) -> str:
 
 
 def private_folder() -> Path:
-    """Return the preferred folder that only this user can enter; create it if necessary."""
+    """Return the preferred directory that is private to this user, creating it if necessary."""
     for folder in _candidates():
         with suppress(OSError):
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -119,7 +122,7 @@ def private_folder() -> Path:
 
 
 def _folders() -> list[Path]:
-    """Return the existing folders that only this user can enter, the preferred one first."""
+    """Return the existing private directories, in order of preference."""
     return [folder for folder in _candidates() if _is_private(folder)]
 
 

@@ -1,7 +1,8 @@
 """The interface between a node and its network: datagrams, streams and name resolution.
 
-`_net/system.py` implements it with real sockets under trio, and `testing/_sim/memory_network.py` in
-memory for the simulator. Both pass the same tests (`tests/net/test_network_contract.py`).
+`_net/system.py` implements it with real sockets under trio, and `testing/_sim/memory_network.py`
+in memory for the simulator. Both pass the same contract tests
+(`tests/net/test_network_contract.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from microos._base.types import Address
 Buffer = bytes | bytearray | memoryview
 
 LOCAL = Address("local", 0)
-"""The peer of a connection through a Unix socket (`_net/local.py`)."""
+"""The peer address of a Unix socket connection (`_net/local.py`)."""
 
 
 class UdpSocket(Protocol):
@@ -23,20 +24,20 @@ class UdpSocket(Protocol):
     address: Address
 
     def send(self, data: bytes, to: Address) -> None:
-        """Send one datagram. Never blocks. Network errors count as packet loss."""
+        """Send a datagram without blocking. Network errors are treated as packet loss."""
 
     async def receive(self) -> list[tuple[bytes, Address]]:
-        """Wait for datagrams; return 1 to 64 of them in order.
+        """Wait for datagrams, and return between 1 and 64 of them in order of arrival.
 
         Raises:
-            trio.ClosedResourceError: The socket was closed.
+            trio.ClosedResourceError: If the socket was closed.
         """
 
     def close(self) -> None: ...
 
 
 class ByteStream(Protocol):
-    """A connection. At most one task reads it, and at most one task writes it."""
+    """A bidirectional connection, for at most one reading and one writing task at a time."""
 
     peer: Address
 
@@ -44,39 +45,41 @@ class ByteStream(Protocol):
         """Send all of `data`.
 
         Raises:
-            trio.BrokenResourceError: The connection is broken.
-            trio.ClosedResourceError: It was closed locally.
+            trio.BrokenResourceError: If the connection is broken.
+            trio.ClosedResourceError: If it was closed locally.
         """
 
     sends_at_once: bool
-    """Whether `send_nowait` can send anything. If this is False afterwards, `send_all` must follow,
-    even without data."""
+    """Whether `send_nowait` is usable. If it is False after a call to `send_nowait`, the caller
+    must flush with `send_all`, even if it has no more data.
+    """
 
     def send_nowait(self, data: bytes) -> int:
-        """Send as much as is possible without waiting; return the number of bytes sent, possibly 0.
+        """Send as much as possible without blocking, and return the number of bytes sent.
 
-        Must not be called while `send_all` runs. Does not raise if the connection is broken.
+        This must not be called concurrently with `send_all`. It doesn't raise if the connection is
+        broken.
         """
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Return 1..max_bytes bytes, or b"" after the peer has closed the connection.
+        """Return between 1 and `max_bytes` bytes, or b"" once the peer has closed the connection.
 
         Raises:
-            trio.BrokenResourceError: The connection was reset.
-            trio.ClosedResourceError: It was closed locally.
+            trio.BrokenResourceError: If the connection was reset.
+            trio.ClosedResourceError: If it was closed locally.
         """
 
     def is_stalled(self) -> bool:
-        """Return whether the peer's host has stopped acknowledging what is sent to it.
+        """Return whether the peer's host has stopped acknowledging our TCP segments.
 
-        The kernel of a busy or stopped process still does, even when its buffers are full.
+        The kernel keeps acknowledging for a busy or suspended process, even with full buffers.
         """
 
     async def aclose(self) -> None:
-        """Close the connection. The peer receives all sent data, then the end. Idempotent."""
+        """Close the connection, so that the peer reads all sent data and then EOF. Idempotent."""
 
     def abort(self) -> None:
-        """Reset the connection and discard unsent data. Idempotent; never blocks."""
+        """Reset the connection, discarding unsent data. This is idempotent and never blocks."""
 
 
 class StreamListener(Protocol):
@@ -89,33 +92,33 @@ class StreamListener(Protocol):
 
 
 class Network(Protocol):
-    """Creates sockets."""
+    """A factory for sockets."""
 
     async def udp(self, address: Address) -> UdpSocket:
-        """Bind a datagram socket; port 0 selects a free port.
+        """Bind a datagram socket. Port 0 selects a free port.
 
         Raises:
-            OSError: The address cannot be bound, for example EADDRINUSE.
+            OSError: If the address can't be bound, for example with EADDRINUSE.
         """
 
     async def dial(self, to: Address) -> ByteStream:
-        """Connect. This may wait forever, so the caller sets a timeout.
+        """Open a connection. This can block forever, so the caller must set a timeout.
 
         Raises:
-            ConnectionRefusedError: No process listens at the address.
-            OSError: The connection failed for another reason.
+            ConnectionRefusedError: If nothing is listening at the address.
+            OSError: If the connection fails for any other reason.
         """
 
     async def listen(self, address: Address) -> StreamListener:
-        """Listen; port 0 selects a free port.
+        """Open a listening socket. Port 0 selects a free port.
 
         Raises:
-            OSError: The address cannot be bound, for example EADDRINUSE.
+            OSError: If the address can't be bound, for example with EADDRINUSE.
         """
 
     async def resolve(self, host: str, port: int) -> Sequence[Address]:
-        """Return the numeric addresses of a host name, the preferred one first.
+        """Resolve a host name to numeric addresses, in order of preference.
 
         Raises:
-            OSError: The name is unknown.
+            OSError: If the name can't be resolved.
         """

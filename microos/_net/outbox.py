@@ -1,13 +1,13 @@
-"""The bounded queue of frames for one node: most urgent first, in order within each class.
+"""A bounded priority queue of frames for one peer, FIFO within each priority.
 
-    urgent (Raft)  ▶  normal  ▶  bulk (calls)
+    urgent (Raft)  ▶  normal  ▶  bulk (RPC)
 
-The queue is bounded in frames and bytes, with a bound of its own for bulk. When it is full, the
-newest frame is refused, because the sender can react: Raft marks the node unreachable, and gossip
-repairs by digest. Dropping the oldest frame would silently break the order.
+The queue is limited in both frames and bytes, with a separate limit for bulk frames. When it is
+full, the newest frame is dropped, because its sender can react: Raft marks the peer as unreachable,
+and gossip repairs the gap by anti-entropy. Dropping the oldest would silently break the ordering.
 
-Calls can't recover from a lost frame, so they never fill their part: their sender queues one window
-and then waits for `on_drained`.
+RPC can't recover from a lost frame, so it applies backpressure instead of filling its share: the
+sender queues one window and then waits for `on_drained`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from microos._base import limits
 
 
 class FrameQueue:
-    """Encoded frames that wait to be sent to one node."""
+    """Encoded frames waiting to be sent to one peer."""
 
     def __init__(self) -> None:
         self._urgent: deque[bytes] = deque()
@@ -29,17 +29,17 @@ class FrameQueue:
         self.size_bytes = 0
         self.bulk_bytes = 0
         self.on_drained: Callable[[], None] | None = None
-        """The link's writer calls it once, when no bulk frame is left."""
+        """A one-shot callback that the link's writer invokes when no bulk frames are left."""
         self.drops = 0
-        """Frames that were refused or discarded."""
+        """The number of frames that were rejected or discarded."""
 
     def __len__(self) -> int:
         return self._count
 
     def put(self, frames: Iterable[bytes], *, urgent: bool = False, bulk: bool = False) -> int:
-        """Queue encoded frames, in order; return how many.
+        """Queue encoded frames in order, and return how many were accepted.
 
-        The first one that does not fit is dropped, and the rest is not read.
+        The first frame that doesn't fit is dropped, and the rest of `frames` isn't consumed.
         """
         if bulk:
             queue, free = self._bulk, limits.LINK_BULK_BYTES - self.bulk_bytes
@@ -64,10 +64,10 @@ class FrameQueue:
         return taken
 
     def take(self, size_max: int) -> list[bytes]:
-        """Remove and return the frames for the next write; at least one unless the queue is empty.
+        """Remove and return the frames for the next write, at least one if there are any.
 
         Args:
-            size_max: Total size limit [bytes]. A larger first frame is returned alone.
+            size_max: Limit on the total size in bytes. An oversized first frame is returned alone.
         """
         taken: list[bytes] = []
         size = 0
@@ -79,7 +79,7 @@ class FrameQueue:
             if queue is self._bulk:
                 self.bulk_bytes -= size - before
             if queue:
-                break  # Less urgent frames must not overtake a frame that did not fit.
+                break  # Lower priorities must not overtake a frame that didn't fit.
         self._count -= len(taken)
         self.size_bytes -= size
         return taken

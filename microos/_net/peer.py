@@ -1,17 +1,17 @@
-"""The state of one remote node: its outbox, its link, and the backoff of failed dials.
+"""Per-peer state: the outbox, the link and the dial backoff.
 
-Two processes can have two connections to each other: both may dial at once, or one side may have
-lost the first connection before the other side notices. Both sides must choose the same connection
-as the link, and there must always be one:
+Two processes can end up with two connections to each other, because both dialed simultaneously or
+because one side lost the first connection before the other noticed. Both sides must pick the same
+connection as the link, without ever being left with none:
 
-| the second connection was | result |
+| second connection | result |
 |---|---|
-| dialled by the same side | It replaces the first, which its dialler must have lost. |
-| dialled by the smaller boot id | It replaces the first, whose dialler sends `Bye(duplicate)`. |
-| dialled by the larger boot id | It becomes the spare; the first is probed, as it may be broken. |
+| dialed by the same side | It replaces the first, which the dialer must have lost. |
+| dialed by the lower boot ID | It replaces the first, whose dialer sends `Bye(duplicate)`. |
+| dialed by the higher boot ID | It becomes the spare, and the first is probed for breakage. |
 
-The process with the larger boot id closes its own connection when it sees the other one. Until
-then, both work. A connection from a new boot id of the node replaces all others.
+The process with the higher boot ID closes its own connection when it sees the other one, and both
+work until then. A connection from a new boot ID replaces all others.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DIAL_BACKOFF = Backoff(0.05, 5.0, jitter=(0.8, 1.2))
 
 
 class Peer:
-    """One node, its outbox and at most two connections: the link in use and a spare."""
+    """A remote node's outbox and its connections: the active link and at most one spare."""
 
     def __init__(self, node_id: NodeId) -> None:
         self.node_id = node_id
@@ -38,7 +38,7 @@ class Peer:
         self._retry_at = 0.0
 
     def is_obsolete(self, now: float) -> bool:
-        """Whether the peer has no link, and its last failed dial no longer matters."""
+        """Return whether the peer has no link and its backoff is no longer worth remembering."""
         return self.is_idle and now >= self._retry_at + DIAL_BACKOFF.maximum
 
     @property
@@ -49,10 +49,10 @@ class Peer:
     # Choosing the link.
 
     def add_link(self, link: PeerLink) -> PeerLink | None:
-        """Add a new connection according to the table above.
+        """Add a new connection according to the table in the module docstring.
 
         Returns:
-            The replaced link if it belonged to an earlier boot id, else None. It has been reset.
+            The old link if it belonged to an earlier boot ID and has been reset, or else None.
         """
         old, spare = self.link, self.spare
         if old is None:
@@ -81,7 +81,7 @@ class Peer:
         return None
 
     def remove_link(self, link: PeerLink) -> bool:
-        """Remove an ended connection; return whether the node has no link left because of it."""
+        """Remove a closed connection, and return whether that leaves the peer without a link."""
         if self.spare is link:
             self.spare = None
         if self.link is not link:
@@ -95,7 +95,7 @@ class Peer:
         return False
 
     def close(self, reason: str) -> None:
-        """Send Bye on all connections and remove them."""
+        """Send `Bye` on all connections and remove them."""
         for link in (self.link, self.spare):
             if link is not None:
                 link.close(reason, discard=True)
@@ -111,17 +111,17 @@ class Peer:
     # Backoff.
 
     def may_dial(self, address: Address, now: float) -> bool:
-        """Return whether the backoff is over. A new address has no backoff."""
+        """Return whether the backoff has elapsed. It doesn't apply to a new address."""
         return address != self._failed_at or now >= self._retry_at
 
     def dial_failed(self, address: Address, now: float, random: RandomSource) -> None:
-        """Start the next, longer backoff."""
+        """Increase the backoff after a failed dial."""
         self._retry_at = now + DIAL_BACKOFF.jittered_delay(self._failures, random)
         self._failures += 1
         self._failed_at = address
 
     def reset_backoff(self) -> None:
-        """Forget the failed dials, because a frame was received."""
+        """Forget the failed dials, because the peer has shown signs of life."""
         self._failures = 0
         self._failed_at = None
 

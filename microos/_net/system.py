@@ -1,13 +1,13 @@
-"""The real network: non-blocking sockets with trio's readiness functions.
+"""The real network: non-blocking sockets driven by trio's readiness functions.
 
-This module uses plain sockets instead of trio's. A datagram costs 2.7 µs if up to 64 are read per
-wake-up, and 7.1 µs if they are read one by one. A plain `sendto` costs a third of an awaited one.
-(Measured on loopback with two shared cores.)
+This module uses plain sockets rather than trio's for speed. Reading up to 64 datagrams per wake-up
+costs 2.7 µs each, compared with 7.1 µs one at a time, and a plain `sendto` costs a third as much as
+an awaited one (measured on loopback with two shared cores).
 
     kernel ──readable──▶ wait_readable, once ──▶ recvfrom until empty, ≤ 64 ──▶ one list
 
-Only `resolve` looks up names. All other functions accept numeric addresses only, so a received
-address can never block the event loop on DNS.
+Only `resolve` looks up names. Everything else requires numeric addresses, so that an address
+received from a peer can never block the event loop on DNS.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ DATAGRAMS_PER_WAKE = 64
 """A larger batch would delay other tasks."""
 
 RECEIVE_BUFFER = 4 * limits.MIB
-"""Kernel buffer for datagrams. It holds what arrives while the event loop is busy."""
+"""Size of the kernel's UDP receive buffer, which absorbs traffic while the event loop is busy."""
 
 BACKLOG = 128
 EXHAUSTED_BACKOFF = 0.1
-"""Pause before the next accept when no buffers are left [s]."""
+"""Seconds to wait before the next accept when the kernel is out of buffers."""
 
 _EXHAUSTED = (errno.ENOBUFS, errno.ENOMEM)
 _RAISED = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
-"""The errors that `accept` raises: the listener is invalid, or too many files are open."""
+"""The errors that `accept` propagates: an invalid listener, or too many open files."""
 
 ROOT = 0
-"""User id of root."""
+"""The user ID of root."""
 
 UNACKNOWLEDGED_MAX = 2
-"""After this many consecutive retransmissions or window probes, a connection is stalled."""
+"""Consecutive retransmissions or window probes after which a connection counts as stalled."""
 
 _TCP_INFO = struct.Struct("xxBB")
 """`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info`; see linux/tcp.h."""
 
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 _CREDENTIALS = struct.Struct("iII")
-"""Process, user and group; see unix(7)."""
+"""The PID, UID and GID in `struct ucred`; see unix(7)."""
 
 
 class SystemUdp:
@@ -72,7 +72,9 @@ class SystemUdp:
             try:
                 self._sock.sendto(data, (to.host, to.port))
             except OSError:
-                pass  # A full buffer, no route, too long: all are loss, which gossip expects.
+                # A full buffer, no route or an oversized packet all count as loss, which gossip
+                # expects.
+                pass
 
     async def receive(self) -> list[tuple[bytes, Address]]:
         await trio.lowlevel.checkpoint()
@@ -85,7 +87,7 @@ class SystemUdp:
             await trio.lowlevel.wait_readable(self._sock)
 
     def _drain(self) -> list[tuple[bytes, Address]]:
-        """Read the waiting datagrams. The bytes are copied, because the buffer is reused."""
+        """Read the pending datagrams, copying each one because the buffer is reused."""
         found: list[tuple[bytes, Address]] = []
         for _ in range(DATAGRAMS_PER_WAKE):
             try:
@@ -93,7 +95,7 @@ class SystemUdp:
             except BlockingIOError:
                 break
             except OSError:
-                continue  # An ICMP error of an earlier datagram. Reading it has removed it.
+                continue  # An ICMP error for an earlier datagram, which reading has cleared.
             found.append((bytes(self._buffer[:size]), _address(source)))
         return found
 
@@ -109,13 +111,13 @@ class SystemStream:
     def __init__(self, sock: socket.socket, peer: Address) -> None:
         sock.setblocking(False)
         if sock.family != socket.AF_UNIX:
-            # `Link` already joins frames; Nagle's algorithm would only delay the last one.
+            # `PeerLink` already coalesces frames, so Nagle's algorithm would only add latency.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._sock = sock
         self.peer = peer
 
     async def send_all(self, data: bytes) -> None:
-        # Send before the checkpoint, so that the peer receives the data one turn earlier.
+        # Send before yielding, so that the peer gets the data one loop iteration sooner.
         await trio.lowlevel.checkpoint_if_cancelled()
         waited = False
         with memoryview(data) as view:
@@ -135,14 +137,14 @@ class SystemStream:
     def send_nowait(self, data: bytes) -> int:
         try:
             return self._sock.send(data)
-        except OSError:  # Full, closed or broken; `send_all` will raise the error.
+        except OSError:  # Full, closed or broken; `send_all` will report any error.
             return 0
 
     async def receive_some(self, max_bytes: int) -> bytes:
         assert max_bytes > 0
         while True:
             self._require_open()
-            # Mostly, the last read has emptied the socket.
+            # Wait first, because the previous read has usually drained the socket.
             await trio.lowlevel.wait_readable(self._sock)
             try:
                 return self._sock.recv(max_bytes)
@@ -152,8 +154,8 @@ class SystemStream:
                 raise trio.BrokenResourceError(f"receiving failed: {error}") from error
 
     def is_stalled(self) -> bool:
-        # TCP_USER_TIMEOUT cannot replace this, because it also ends a connection whose live peer
-        # has not read for that long. Other systems fall back on their own retransmission timeout.
+        # TCP_USER_TIMEOUT is no substitute, because it also kills a connection whose peer is alive
+        # but not reading. Other platforms fall back on their own retransmission timeout.
         if sys.platform != "linux":
             return False
         try:
@@ -184,11 +186,12 @@ class SystemListener:
         self.address = _address(sock.getsockname())
 
     async def accept(self) -> SystemStream:
-        """Return the next connection. Connections that failed while queued are skipped.
+        """Return the next connection, skipping any that failed while in the backlog.
 
         Raises:
-            trio.ClosedResourceError: The listener was closed.
-            OSError: EMFILE: too few file descriptors are left. The connection was refused.
+            trio.ClosedResourceError: If the listener was closed.
+            OSError: With EMFILE, if the connection was rejected because too few file descriptors
+                are left.
         """
         await trio.lowlevel.checkpoint()
         while True:
@@ -223,7 +226,7 @@ class SystemListener:
 
 
 class LocalListener(SystemListener):
-    """The Unix socket of a node; see `LocalSocket`."""
+    """A listener on the node's Unix socket; see `LocalSocket`."""
 
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
         self._local = LocalSocket(cluster, address, data_dir)
@@ -252,8 +255,8 @@ class SystemNetwork:
     async def listen(self, address: Address) -> SystemListener:
         await trio.lowlevel.checkpoint()
         with _new_socket(address, socket.SOCK_STREAM) as sock:
-            # On Linux, this allows to bind right after a restart, but not while another socket
-            # listens.
+            # On Linux, this lets us rebind right after a restart, but not while another socket is
+            # listening.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind((address.host, address.port))
             sock.listen(BACKLOG)
@@ -268,11 +271,11 @@ class SystemNetwork:
 
 
 async def _connect(sock: socket.socket, to: Address) -> None:
-    """Connect without blocking.
+    """Connect without blocking the event loop.
 
     Raises:
-        ConnectionRefusedError: No process listens at the address.
-        OSError: The connection failed for another reason.
+        ConnectionRefusedError: If nothing is listening at the address.
+        OSError: If the connection fails for any other reason.
     """
     await trio.lowlevel.checkpoint()
     try:
@@ -287,7 +290,7 @@ async def _connect(sock: socket.socket, to: Address) -> None:
     except OSError as error:
         raise ConnectionResetError(errno.ECONNRESET, f"{to} accepted and reset") from error
     if is_self_connection:
-        # TCP simultaneous open: the kernel chose the dialled port as the local port.
+        # TCP simultaneous open: the kernel picked the destination port as our local port.
         raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens at {to}")
 
 
@@ -320,13 +323,13 @@ def _is_usable(address: Address, family: int) -> bool:
         return False
     try:
         socket.inet_pton(family, host)
-    except (OSError, ValueError):  # ValueError: the text contains NUL or a lone surrogate.
+    except (OSError, ValueError):  # ValueError: the string contains NUL or a lone surrogate.
         return False
     return True
 
 
 def _is_surplus(descriptor: int) -> bool:
-    """Return whether too few descriptors are left. The system always gives out the lowest one."""
+    """Return whether descriptors are running out, given that the lowest free one is always used."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_RESERVED
 
@@ -334,7 +337,7 @@ def _is_surplus(descriptor: int) -> bool:
 def _is_own_user(sock: socket.socket) -> bool:
     """Return whether the process at the other end of a Unix socket runs as this user or as root."""
     if not hasattr(socket, "SO_PEERCRED"):
-        return True  # Elsewhere, the permissions of the socket and its folder must suffice.
+        return True  # Rely on the permissions of the socket and its directory instead.
     found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _, user, _ = _CREDENTIALS.unpack(found)
     return user in (ROOT, os.geteuid())
@@ -349,7 +352,7 @@ def _address(
 
 
 def _close(sock: socket.socket) -> None:
-    """Close the socket. Tasks waiting on it receive `ClosedResourceError`. Idempotent."""
+    """Close the socket, waking its waiters with `ClosedResourceError`. Idempotent."""
     if sock.fileno() >= 0:
         trio.lowlevel.notify_closing(sock)
         sock.close()

@@ -1,17 +1,17 @@
-"""TLS 1.3 without I/O, for links between nodes and for the command line.
+"""Sans-I/O mutual TLS 1.3, for links between nodes and for the CLI.
 
     received bytes ─▶ feed ─┐               ┌─▶ read  ─▶ data from the peer
                             ├─   OpenSSL  ──┤
-    bytes to send ◀─ taken ─┘               └◀─ write ◀─ data for the peer
+    data_to_send ◀──────────┘               └◀─ write ◀─ data for the peer
 
-Both sides always present a certificate of the cluster (`certificates.py`), and no option disables a
-check. The peer must use TLS 1.3 and the ALPN protocol `microos/1`. Its certificate must be signed
-by the authority of one of our keys and contain exactly one name of this cluster. `links.py` checks
-that this name matches the peer's `Hello`. OpenSSL's check of validity dates is disabled.
+Both sides always present a cluster certificate (`certificates.py`), and there is no option to
+disable verification. The peer must use TLS 1.3 with the ALPN protocol `microos/1`, and its
+certificate must be signed by the CA for one of our keys and contain exactly one name from this
+cluster. `links.py` checks that this name matches the peer's `Hello`. Validity dates aren't checked.
 
-After a change of keys, the next handshake uses new contexts.
+After a key rotation, the next handshake uses new contexts.
 
-This module is loaded only if there is a secret.
+This module is imported only if the cluster has a secret.
 """
 
 from __future__ import annotations
@@ -42,24 +42,25 @@ from microos.errors import RemoteProtocolError
 ALPN = "microos/1"
 
 NO_CHECK_TIME = 0x200000
-"""X509_V_FLAG_NO_CHECK_TIME. The standard library does not export it."""
+"""X509_V_FLAG_NO_CHECK_TIME, which the standard library doesn't export."""
 
 RECORD_SIZE = 16384
-"""Most bytes in a TLS record (RFC 8446, §5.1)."""
+"""Maximum bytes of plaintext in a TLS record (RFC 8446, §5.1)."""
 
 
 class TlsContext:
-    """Creates the TLS sessions of one node.
+    """Creates a node's TLS sessions.
 
     Args:
         label: The cluster label.
-        name: The first service of the process, or else the node's name.
-        node: The node id, or `identity.CONTROL` for a command line.
+        name: The process's first service, or the node's name if it has none.
+        node: The node ID, or `certificates.CONTROL` for the CLI.
         entropy: Returns n random bytes, for keys and serial numbers.
-        private: The private key of all certificates. Default: a new one for each.
+        private: The private key for all certificates. By default, each gets a new one.
 
     Cost:
-        3 ms for the contexts after each change of keys; 3 ms per handshake for both ends together.
+        3 ms to rebuild the contexts after a key rotation, and 3 ms per handshake for both ends
+        together.
     """
 
     def __init__(
@@ -82,12 +83,12 @@ class TlsContext:
         self._current_contexts()
 
     def dial(self) -> OpenSslSession:
-        """Return a session for the side that dials."""
+        """Return a client-side session."""
         context = self._current_contexts()[False]
         return OpenSslSession(context, self._keyring, server=False, label=self._label)
 
     def accept(self) -> OpenSslSession:
-        """Return a session for the side that accepts."""
+        """Return a server-side session."""
         context = self._current_contexts()[True]
         return OpenSslSession(context, self._keyring, server=True, label=self._label)
 
@@ -116,7 +117,7 @@ class TlsContext:
 def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # Certificates name a node id, not a host.
+    context.check_hostname = False  # Certificates name a node ID, not a host.
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.set_alpn_protocols([ALPN])
@@ -130,9 +131,9 @@ def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:
 
 @contextmanager
 def _pem_file(data: bytes) -> Iterator[str]:
-    """Write data to a temporary file, in memory if possible.
+    """Write data to a temporary file, in memory if possible, and yield its path.
 
-    OpenSSL loads private keys only from files.
+    The `ssl` module can load private keys only from files.
     """
     if hasattr(os, "memfd_create"):
         with os.fdopen(os.memfd_create("microos"), "wb") as file:
@@ -140,18 +141,16 @@ def _pem_file(data: bytes) -> Iterator[str]:
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"
     else:
-        with (
-            tempfile.NamedTemporaryFile() as named
-        ):  # Has mode 0600; deleted at the end of the block.
+        with tempfile.NamedTemporaryFile() as named:  # Mode 0600, and deleted on exit.
             named.write(data)
             named.flush()
             yield named.name
 
 
 class OpenSslSession:
-    """One side of a TLS connection: first the handshake, then data in both directions.
+    """One side of a TLS connection, from the handshake through the exchange of data.
 
-    Input from the peer can only raise the documented exceptions.
+    No input from the peer can cause anything other than the documented exceptions.
     """
 
     def __init__(
@@ -163,27 +162,26 @@ class OpenSslSession:
         self._out = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
         self.peer = ""
-        """The verified node id of the peer, set when `do_handshake` returns True; `CONTROL` for a
-        command line."""
+        """The peer's verified node ID (`CONTROL` for the CLI), set once the handshake completes."""
         self.service = ""
-        """The service in the same certificate."""
+        """The service in the peer's certificate."""
         self.key = b""
-        """The public key in the same certificate."""
+        """The public key in the peer's certificate."""
 
     def feed(self, data: bytes) -> None:
         """Add bytes received from the network."""
         self._in.write(data)
 
     def data_to_send(self) -> bytes:
-        """Return and remove the bytes to send to the network."""
+        """Remove and return the bytes that must be sent to the network."""
         return self._out.read()
 
     def do_handshake(self) -> bool:
-        """Continue the handshake; return whether it is complete. If not, exchange data and retry.
+        """Advance the handshake, and return False if more data must be exchanged first.
 
         Raises:
-            DecryptionError: The peer does not use TLS or is not in this cluster. `data_to_send` returns
-                the alert to send.
+            DecryptionError: If the peer doesn't speak TLS or isn't in this cluster. `data_to_send`
+                then returns the alert to send.
         """
         try:
             self._ssl.do_handshake()
@@ -196,10 +194,10 @@ class OpenSslSession:
         return True
 
     def read(self, size_max: int) -> bytes | None:
-        """Return up to `size_max` decrypted bytes, b"" at the end, None if more input is needed.
+        """Return up to `size_max` decrypted bytes, b"" at EOF, or None if more input is needed.
 
         Raises:
-            RemoteProtocolError: The data was tampered with, or the peer rejected our certificate.
+            RemoteProtocolError: If the data was tampered with or the peer rejected our certificate.
         """
         try:
             data = self._ssl.read(size_max)
@@ -209,22 +207,22 @@ class OpenSslSession:
             raise RemoteProtocolError(f"expected bytes within TLS, found {error}") from error
         if len(data) < RECORD_SIZE:
             return data
-        # OpenSSL returns one record at a time. After a full one, there are usually more.
+        # OpenSSL returns one record at a time, and a full one is usually followed by more.
         parts, size = [data], len(data)
         while len(data) == RECORD_SIZE and size + RECORD_SIZE <= size_max:
             try:
                 data = self._ssl.read(RECORD_SIZE)
             except (ssl.SSLError, ValueError):
-                break  # The next call gets the same error.
+                break  # The next call will hit the same error.
             parts.append(data)
             size += len(data)
         return b"".join(parts)
 
     def write(self, data: Buffer) -> None:
-        """Encrypt data; `data_to_send` then returns it.
+        """Encrypt data, making it available from `data_to_send`.
 
         Raises:
-            RemoteProtocolError: The session has failed before.
+            RemoteProtocolError: If the session has already failed.
         """
         try:
             with memoryview(data) as view:
@@ -235,20 +233,18 @@ class OpenSslSession:
             raise RemoteProtocolError(f"expected a working TLS session, found {error}") from error
 
     def end(self) -> None:
-        """Queue the close notification, if possible."""
+        """Queue a close_notify alert, if possible."""
         try:
             self._ssl.unwrap()
         except (ssl.SSLError, ValueError):
-            pass  # The session is broken, or OpenSSL waits for the peer's notification.
+            pass  # The session is broken, or OpenSSL is waiting for the peer's close_notify.
 
 
 def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[str, str]:
-    """Return the node id and the service in the peer's certificate.
-
-    OpenSSL has already verified the chain.
+    """Return the node ID and service in the peer's certificate, whose chain OpenSSL has verified.
 
     Raises:
-        DecryptionError: The peer uses another protocol, or is not in this cluster.
+        DecryptionError: If the peer uses another protocol or isn't in this cluster.
     """
     if peer.version() != "TLSv1.3" or peer.selected_alpn_protocol() != ALPN:
         raise DecryptionError(

@@ -1,10 +1,10 @@
-"""A stream wrapped in TLS. It works over real and simulated streams and is itself a `ByteStream`.
+"""Wraps any `ByteStream`, real or simulated, in TLS.
 
-    seal(stream, session) ─▶ handshake ─▶ SealedStream
+    start_tls(stream, session) ─▶ handshake ─▶ TlsStream
 
-A `TlsSession` (`tls.py`) does the cryptography without I/O, and this module moves its bytes. One task
-may read while another writes, as with every `ByteStream`. That is safe because reading in TLS 1.3 never
-requires a write. After a cancelled `send_all` the stream is unusable, like any other stream.
+A `TlsSession` (`tls.py`) does the cryptography without I/O, and this module moves its bytes. As
+with every `ByteStream`, one task may read while another writes, which is safe because a TLS 1.3
+read never requires a write. Like any other stream, it is unusable after a cancelled `send_all`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 CHUNK = 64 * limits.KIB
-"""Largest single read or write [bytes]."""
+"""Maximum bytes per read or write."""
 
 CLOSE_TIMEOUT = 1.0
-"""Longest wait to send the TLS close notification [s]."""
+"""Seconds allowed for sending the close_notify alert."""
 
 
 class TlsError(trio.BrokenResourceError):
@@ -31,7 +31,7 @@ class TlsError(trio.BrokenResourceError):
 
 
 class TlsSession(Protocol):
-    """One side of a TLS connection without I/O; see `tls.Session`."""
+    """One side of a sans-I/O TLS connection; see `tls.OpenSslSession`."""
 
     peer: str
     service: str
@@ -46,7 +46,7 @@ class TlsSession(Protocol):
 
 
 class TlsSessionFactory(Protocol):
-    """Creates TLS sessions; see `tls.Tls`."""
+    """Creates TLS sessions; see `tls.TlsContext`."""
 
     def dial(self) -> TlsSession: ...
     def accept(self) -> TlsSession: ...
@@ -55,14 +55,15 @@ class TlsSessionFactory(Protocol):
 async def start_tls(
     stream: ByteStream, session: TlsSession, clock: Clock, received: bytes = b""
 ) -> TlsStream:
-    """Do the TLS handshake; return the encrypted stream. The caller sets a timeout.
+    """Perform the TLS handshake and return the encrypted stream. The caller sets the timeout.
 
     Args:
-        received: Bytes already read from the stream.
+        received: Bytes that have already been read from the stream.
 
     Raises:
-        DecryptionError: The peer does not use TLS or is not in this cluster. It was sent an alert.
-        trio.BrokenResourceError, trio.ClosedResourceError: From the stream.
+        DecryptionError: If the peer doesn't speak TLS or isn't in this cluster. It is sent an alert
+            first.
+        trio.BrokenResourceError, trio.ClosedResourceError: If the underlying stream raises them.
     """
     session.feed(received)
     try:
@@ -76,14 +77,14 @@ async def start_tls(
         try:
             await _flush(stream, session)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # The peer has closed the connection. The `DecryptionError` says more.
+            pass  # The peer has hung up, but the `DecryptionError` is more informative.
         raise
     await _flush(stream, session)
     return TlsStream(stream, session, clock)
 
 
 async def _flush(stream: ByteStream, session: TlsSession) -> None:
-    """Send the pending output of the session."""
+    """Send the session's pending output."""
     data = session.data_to_send()
     if data:
         await stream.send_all(data)
@@ -95,20 +96,20 @@ class TlsStream:
     def __init__(self, stream: ByteStream, session: TlsSession, clock: Clock) -> None:
         self.peer = stream.peer
         self.node_id = session.peer
-        """The node id in the peer's certificate; "" for a command line."""
+        """The node ID in the peer's certificate, or "" for the CLI."""
         self.service = session.service
-        """The service in the same certificate."""
+        """The service in the peer's certificate."""
         self.key = session.key
-        """The public key in the same certificate."""
+        """The public key in the peer's certificate."""
         self._stream = stream
         self._session = session
         self._clock = clock
         self.sends_at_once = True
         self._unsent = b""
-        """Encrypted data of `send_nowait` that the connection did not accept."""
+        """Ciphertext from `send_nowait` that the underlying stream didn't accept."""
         self._sending = False
         self._received_end = False
-        """The peer has sent the TLS close notification."""
+        """Whether the peer has sent close_notify."""
         self._closed = False
 
     async def send_all(self, data: bytes) -> None:
@@ -126,7 +127,7 @@ class TlsStream:
         self._sending = False
 
     async def _send_rest(self) -> None:
-        """Send the rest of `send_nowait`."""
+        """Flush the ciphertext that `send_nowait` left over."""
         if self._unsent:
             await self._stream.send_all(self._unsent)
         self._unsent, self.sends_at_once = b"", True
@@ -157,7 +158,7 @@ class TlsStream:
             data_in = await self._stream.receive_some(CHUNK)
             waited = True
             if not data_in:
-                # Without the close notification, an attacker may have truncated the stream.
+                # EOF without close_notify could be a truncation attack.
                 raise trio.BrokenResourceError(
                     "the connection ended without a TLS close notification"
                 )
@@ -172,7 +173,7 @@ class TlsStream:
             await trio.lowlevel.checkpoint()
             return
         self._closed = True
-        # Never interleave with an unfinished send. A peer that has closed does not read any more.
+        # Skip close_notify if it would interleave with a send, or if the peer has stopped reading.
         if not (self._sending or self._received_end):
             self._session.end()
             with self._clock.timeout_at(self._clock.now() + CLOSE_TIMEOUT):

@@ -1,39 +1,39 @@
-"""The binary format of datagrams and frames.
+"""The wire format of datagrams and frames. All integers are big-endian.
 
-Datagram, big-endian. The payload is one MessagePack array of gossip messages, sealed or plain:
+A datagram's payload is one MessagePack array of gossip messages, encrypted or in plaintext:
 
 | offset | size | field |
 |---|---|---|
 | 0 | 2 | magic `MO` |
 | 2 | 1 | protocol version, 4 |
-| 3 | 1 | flags: 1 sealed, 8 contact (for the replay guard); receivers ignore others |
-| 4 | 4 | label hash: low 32 bits of xxh64 of the cluster label |
-| 8 | 1 | key id; 0: plain |
-| 9 | 8 | boot id of the sender |
-| 17 | 8 | counter, 1 for the first packet of a boot id |
+| 3 | 1 | flags: 1 encrypted, 8 contact (for the replay guard); receivers ignore others |
+| 4 | 4 | label hash: the low 32 bits of the cluster label's xxh64 |
+| 8 | 1 | key ID, or 0 for plaintext |
+| 9 | 8 | the sender's boot ID |
+| 17 | 8 | counter, starting at 1 for each boot ID |
 | 25 | … | payload |
-| end | 16 or 4 | sealed: tag of AES-256-GCM; plain: CRC-32 of header and payload |
+| end | 16 or 4 | the AES-256-GCM tag, or for plaintext the CRC-32 of header and payload |
 
-A stream begins with an 8-byte preface, which has the format of the first 8 bytes above. Its flag 2
-requests a control connection, and its flag 4 admission (`_cluster/admission/admission.py`). Frames
-follow:
+A stream starts with an 8-byte preface in the same format as the first 8 bytes above. Flag 2
+requests a control connection, and flag 4 requests admission (`_cluster/admission/admission.py`).
+The preface is followed by frames:
 
 | offset | size | field |
 |---|---|---|
-| 0 | 4 | length of the body, ≥ 1 |
+| 0 | 4 | body length, ≥ 1 |
 | 4 | 1 | channel |
 | 5 | 1 | flags: 2 skippable |
 | 6 | 2 | zero |
 | 8 | 4 | CRC-32 of bytes 0–7 and the body |
 | 12 | … | body |
 
-A datagram is valid if magic, version, label hash and tag or CRC are correct. A frame is valid if
-its length is within the limit of its channel and its CRC is correct. Its channel must be known, or
-the frame skippable.
+A datagram is valid if its magic, version, label hash and tag or CRC are correct. A frame is valid
+if its length is within its channel's limit, its CRC is correct, and it is either on a known channel
+or marked as skippable.
 
-Plain links need the CRC: without it, one flipped bit broke log matching in the simulator within two
-seconds. TLS already protects its contents, but sealed links keep the CRC so that there is only one
-frame format.
+Plaintext links need the CRC: without it, a single flipped bit broke log matching in the simulator
+within two seconds. TLS has its own integrity protection, but encrypted links keep the CRC so that
+there is only one frame format.
 """
 
 import struct
@@ -103,11 +103,11 @@ BODY_MAX = {
 
 
 CHANNELS = {int(channel): (channel, BODY_MAX[channel]) for channel in Channel}
-"""Channel and longest body by channel number."""
+"""Maps each channel number to its channel and maximum body size."""
 
 
 class WrongClusterError(RemoteProtocolError):
-    """The data comes from a cluster with another label."""
+    """The data comes from a cluster with a different label."""
 
     reason = "cluster"
 
@@ -131,7 +131,7 @@ def pack_datagram(
     *,
     is_contact: bool = False,
 ) -> bytes:
-    """Return one encoded packet: sealed if there is a keyring, otherwise plain with a CRC."""
+    """Encode a packet, encrypting it if there is a keyring and appending a CRC otherwise."""
     if keyring is not None:
         flags = FLAG_ENCRYPTED | (FLAG_CONTACT if is_contact else 0)
         head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.primary_id, sender, counter)
@@ -141,12 +141,13 @@ def pack_datagram(
 
 
 def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> Datagram:
-    """Return the decoded packet. With a keyring, accept only packets sealed with its keys.
+    """Decode a packet. With a keyring, only packets encrypted with one of its keys are accepted.
 
     Raises:
-        WrongClusterError: The packet comes from a cluster with another label.
-        DecryptionError: The packet is plain although a key is set, cannot be decrypted, or is forged.
-        RemoteProtocolError: The data is not a microos packet, or is damaged.
+        WrongClusterError: If the packet comes from a cluster with a different label.
+        DecryptionError: If the packet is unexpectedly in plaintext, can't be decrypted, or is
+            forged.
+        RemoteProtocolError: If the data isn't a microos packet or is corrupt.
     """
     if len(data) < limits.DATAGRAM_HEADER + limits.DATAGRAM_TRAILER or data[:2] != MAGIC:
         raise RemoteProtocolError(f"expected a microos datagram, found {len(data)} foreign bytes")
@@ -177,11 +178,11 @@ def pack_preface(label: int, flags: int = 0) -> bytes:
 
 
 def unpack_preface(data: bytes, label: int) -> int:
-    """Return the flags of a stream's preface.
+    """Validate a stream's preface and return its flags.
 
     Raises:
-        WrongClusterError: The stream comes from a cluster with another label.
-        RemoteProtocolError: The data is not a microos preface.
+        WrongClusterError: If the stream comes from a cluster with a different label.
+        RemoteProtocolError: If the data isn't a microos preface.
     """
     assert len(data) == PREFACE_SIZE
     magic, version, flags, found = _PREFACE.unpack(data)
@@ -193,7 +194,7 @@ def unpack_preface(data: bytes, label: int) -> int:
 
 
 def pack_frame(channel: int, body: bytes, flags: int = 0) -> bytes:
-    """Return one frame: header, CRC, body."""
+    """Encode a single frame."""
     return next(pack_frames(channel, (body,), flags))
 
 
@@ -206,23 +207,24 @@ def pack_frames(channel: int, bodies: Iterable[bytes], flags: int = 0) -> Iterat
 
 
 class FrameReader:
-    """Splits a byte stream into frames. The stream may arrive in pieces of any size.
+    """An incremental parser that splits a byte stream into frames.
 
-    Memory is bounded by the largest frame allowed plus one piece.
+    Data may be fed in chunks of any size. Memory use is bounded by the largest allowed frame plus
+    one chunk.
     """
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
-        """The pieces of the incomplete frame."""
+        """The chunks of the incomplete frame."""
         self._size = 0
         self._wanted = limits.FRAME_HEADER
-        """`feed` parses nothing before this many bytes have arrived."""
+        """The number of bytes that must be buffered before parsing can make progress."""
 
     def feed(self, data: bytes) -> list[tuple[Channel, bytes]]:
-        """Add data; return the frames it completes, in order.
+        """Add data, and return the frames that it completes.
 
         Raises:
-            RemoteProtocolError: The stream is malformed and must be closed.
+            RemoteProtocolError: If the stream is malformed and must be closed.
         """
         self._parts.append(data)
         self._size += len(data)
@@ -256,10 +258,10 @@ class FrameReader:
 
 
 def _unknown_channel(number: int, flags: int) -> tuple[None, int]:
-    """Return the limit for a frame that this version does not know.
+    """Return the size limit for a frame on a channel that this version doesn't know.
 
     Raises:
-        RemoteProtocolError: The frame must not be skipped.
+        RemoteProtocolError: If the frame isn't skippable.
     """
     if not flags & FLAG_SKIPPABLE:
         raise RemoteProtocolError(f"expected a known channel, found {number}")

@@ -1,1 +1,1 @@
-"""The write-ahead log, snapshots and small files, with protection against disk failures."""
+"""Crash-safe storage: the write-ahead log, snapshots and small metadata files."""

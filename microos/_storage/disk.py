@@ -1,15 +1,15 @@
-"""The interface between storage code and the disk: one directory, owned by one process.
+"""The interface between the storage code and the disk: one directory, owned by one process.
 
-`_storage/system.py` implements it with real files and one thread for I/O. `_storage/memory.py`
-simulates a disk that can lose, tear or corrupt data, or fill up. The code above this interface is
-the same in both cases, so the simulator tests the real recovery code.
+`_storage/system.py` implements it with real files and a dedicated I/O thread, while
+`_storage/memory.py` simulates a disk that can lose, tear or corrupt data, or fill up. Everything
+above this interface is shared, so the simulator exercises the real recovery code.
 
-Written bytes are durable after `write(..., sync=True)` or `DiskFile.sync()` has returned. A created,
-renamed or removed file name is durable after `Disk.sync()` has returned. A crash before that may
-keep any part of the changes.
+Data is durable once `write(..., sync=True)` or `DiskFile.sync()` returns, and creations, renames
+and removals are durable once `Disk.sync()` returns. A crash before then may preserve any subset of
+the changes.
 
-A failed sync is never retried. Linux marks the pages as clean after the failure, so a second sync
-would succeed without writing them. Source: Rebello et al., "Can Applications Recover from fsync
+A failed fsync is never retried, because Linux marks the pages as clean and a second fsync would
+succeed without writing them. Source: Rebello et al., "Can Applications Recover from fsync
 Failures?" (USENIX ATC 2020).
 """
 
@@ -28,10 +28,11 @@ class DiskFile(Protocol):
         """Return up to `size` bytes, fewer at the end of the file."""
 
     async def write(self, data: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
-        """Write the buffers one after the other, starting at `offset`.
+        """Write the buffers consecutively, starting at `offset`.
 
         Raises:
-            OSError: For example ENOSPC or EIO. Any part of the data may have reached the disk.
+            OSError: For example, with ENOSPC or EIO. Any part of the data may have reached the
+                disk.
         """
 
     async def sync(self) -> None: ...
@@ -41,24 +42,25 @@ class DiskFile(Protocol):
         """Truncate the file, or extend it with zeros.
 
         Args:
-            allocate: Reserve the disk blocks now. This may raise ENOSPC.
+            allocate: Preallocate the disk blocks, which may fail with ENOSPC.
         """
 
     async def close(self) -> None: ...
 
 
 class Disk(Protocol):
-    """A directory. All names are plain file names."""
+    """A flat directory, in which names never contain a path separator."""
 
     predecessor_ended: bool
-    """Whether the last process that used the directory has certainly ended. It is unknown after a
-    restart of the machine: that process may run on another one, with a copy of the directory."""
+    """Whether the last process to use the directory is known to have exited. After a reboot this is
+    False, because that process could be running on another machine with a copy of the directory.
+    """
 
     async def open(self, name: str, *, create: bool = False) -> DiskFile:
         """Open a file for reading and writing.
 
         Raises:
-            FileNotFoundError: The file does not exist and `create` is False.
+            FileNotFoundError: If the file doesn't exist and `create` is false.
         """
 
     async def rename(self, old: str, new: str) -> None: ...
@@ -71,7 +73,7 @@ class Disk(Protocol):
         """Make all creations, renames and removals so far durable."""
 
     async def space(self) -> tuple[float, float]:
-        """Return how much of the disk is free, and its size [bytes]."""
+        """Return the disk's free space and total size, in bytes."""
 
     async def close(self) -> None:
         """Release the directory and its lock."""

@@ -1,23 +1,23 @@
-"""Small files that are replaced atomically, the identity of a node, and the quarantine.
+"""Small, atomically replaced files, the node's identity, and the quarantine of corrupt logs.
 
-A file is written under a temporary name, synced and renamed, and then its directory is synced. A
-crash therefore leaves either the old or the new file. Format, little-endian:
+A file is written under a temporary name, synced and renamed, and then its directory is synced, so
+a crash leaves either the old file or the new one. The format is little-endian:
 
 | offset | size | field |
 |---|---|---|
 | 0 | 8 | magic `MICROFIL` |
-| 8 | 4 | length of the content |
+| 8 | 4 | content length |
 | 12 | 4 | CRC-32 of bytes 0–11 and the content |
 | 16 | … | content |
 
-**Quarantine.** A damaged log is never truncated. Its files are renamed, and the node restarts with
-a new node id. A crash between these steps must not leave a voter without its log. A marker file
-therefore stays in the directory until the new identity is saved:
+**Quarantine.** A corrupt log is never truncated. Instead, its files are renamed and the node
+restarts with a new node ID. A crash between those steps must not leave a voter without its log, so
+a marker file stays in the directory until the new identity has been saved:
 
     quarantine: marker ─▶ rename all logs and snapshots ─▶ (caller) save_identity ─▶ remove marker
 
-While the marker exists, `Wal.open` refuses to open the log. `quarantine` can be repeated after a
-crash and continues where it stopped.
+`WriteAheadLog.open` fails while the marker exists. After a crash, calling `quarantine` again
+resumes where it left off.
 """
 
 import errno
@@ -37,7 +37,7 @@ from microos.errors import RemoteProtocolError, StorageError
 
 MAGIC = b"MICROFIL"
 TEMPORARY_SUFFIX = ".new"
-"""Suffix of temporary files. A file with this name was never completed and can be deleted."""
+"""The suffix of temporary files, which are incomplete and safe to delete."""
 
 IDENTITY = "identity"
 QUARANTINE = "quarantine"
@@ -50,7 +50,7 @@ HEAD_SIZE = _HEAD.size + _CRC.size
 
 
 class CorruptionError(StorageError):
-    """Data on the disk differs from what was written. Nothing was truncated or repaired."""
+    """Data on disk differs from what was written. Nothing has been truncated or repaired."""
 
     reason = "damaged"
 
@@ -61,9 +61,9 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     format: int = FORMAT
     node_id: Annotated[NodeId, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     cluster: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    """The cluster id, 16 bytes; empty before the node has joined a cluster."""
+    """The 16-byte cluster ID, or empty until the node has joined a cluster."""
     epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 25)] = 0
-    """The cluster epoch, from 1; 0 before the node has joined a cluster."""
+    """The cluster epoch, starting at 1, or 0 until the node has joined a cluster."""
     label: str = ""
     """The cluster label from the settings."""
 
@@ -73,10 +73,11 @@ _decode_number: Decoder[int] = Decoder(int)
 
 
 async def load_identity(disk: Disk) -> DirectoryIdentity | None:
-    """Return the identity saved in the directory, or None in a new directory.
+    """Return the identity saved in the directory, or None if the directory is new.
 
     Raises:
-        StorageError: `damaged`, `failed`; `foreign`: written in another format.
+        StorageError: With reason `damaged` or `failed`, or `foreign` if the directory has a
+            different format version.
     """
     data = await read_small(disk, IDENTITY)
     if data is None:
@@ -99,10 +100,10 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
 
 
 async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
-    """Save the identity. This ends a quarantine.
+    """Save the identity, which also completes a quarantine.
 
     Raises:
-        StorageError: `full`, `failed`.
+        StorageError: With reason `full` or `failed`.
     """
     assert len(identity.node_id) == 32
     await write_small(disk, IDENTITY, encode(identity))
@@ -113,10 +114,10 @@ async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
 
 
 async def read_small(disk: Disk, name: str) -> bytes | None:
-    """Return the content of a small file, or None if it does not exist.
+    """Return the content of a small file, or None if it doesn't exist.
 
     Raises:
-        StorageError: `damaged`, `failed`.
+        StorageError: With reason `damaged` or `failed`.
     """
     with wrap_os_errors(name):
         try:
@@ -139,11 +140,11 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
 
 
 async def read_file(disk: Disk, name: str, size_max: int | None = None) -> bytes:
-    """Return the bytes of a file, at most the first `size_max`.
+    """Return the contents of a file, up to `size_max` bytes.
 
     Raises:
-        FileNotFoundError: The file does not exist.
-        OSError: Reading failed.
+        FileNotFoundError: If the file doesn't exist.
+        OSError: If reading fails.
     """
     file = await disk.open(name)
     try:
@@ -153,13 +154,13 @@ async def read_file(disk: Disk, name: str, size_max: int | None = None) -> bytes
 
 
 async def write_small(disk: Disk, name: str, content: bytes) -> None:
-    """Replace a small file atomically. The new content is durable on return.
+    """Replace a small file atomically and durably.
 
     Args:
         content: At most `SMALL_MAX` bytes.
 
     Raises:
-        StorageError: `full`, `failed`; the old file is unchanged.
+        StorageError: With reason `full` or `failed`. The old file is unchanged.
     """
     assert len(content) <= SMALL_MAX
     data = _HEAD.pack(MAGIC, len(content)) + _CRC.pack(_checksum(content)) + content
@@ -171,7 +172,7 @@ async def replace_file(disk: Disk, name: str, parts: Iterable[bytes]) -> None:
     """Write a temporary file, sync it, rename it to `name`, and sync the directory.
 
     Raises:
-        OSError: Writing failed. The temporary file was removed to free its space.
+        OSError: If writing fails, in which case the temporary file is removed to free its space.
     """
     file = await write_temporary(disk, name, parts)
     await file.close()
@@ -182,13 +183,13 @@ async def replace_file(disk: Disk, name: str, parts: Iterable[bytes]) -> None:
 async def write_temporary(
     disk: Disk, name: str, parts: Iterable[bytes], allocated: int = 0
 ) -> DiskFile:
-    """Write and sync a temporary file for `name`; return it open.
+    """Write and sync a temporary file for `name`, and return it still open.
 
     Args:
-        allocated: Space to allocate before writing [bytes].
+        allocated: Bytes to preallocate before writing.
 
     Raises:
-        OSError: Writing failed. The temporary file was removed to free its space.
+        OSError: If writing fails, in which case the temporary file is removed to free its space.
     """
     try:
         file = await disk.open(name + TEMPORARY_SUFFIX, create=True)
@@ -212,13 +213,13 @@ async def write_temporary(
 
 
 async def quarantine(disk: Disk) -> int:
-    """Rename all logs and snapshots to `quarantine-<n>-…`; return n, from 1.
+    """Rename all logs and snapshots to `quarantine-<n>-…`, and return n, which starts at 1.
 
-    The caller must then save a new identity, because a node id that has lost its log must never
-    vote again. If interrupted, the next call continues with the same n.
+    The caller must then save a new identity, because a node ID that has lost its log must never
+    vote again. If this is interrupted, the next call resumes with the same n.
 
     Raises:
-        StorageError: `full`, `failed`.
+        StorageError: With reason `full` or `failed`.
     """
     number = await _quarantine_number(disk)
     await write_small(disk, QUARANTINE, encode(number))
@@ -249,7 +250,7 @@ async def _quarantine_number(disk: Disk) -> int:
 
 @contextmanager
 def wrap_os_errors(what: str) -> Iterator[None]:
-    """Convert each `OSError` raised in the block to a `StorageError`: `full` or `failed`."""
+    """Convert an `OSError` in the block to a `StorageError` with reason `full` or `failed`."""
     try:
         yield
     except OSError as error:
@@ -257,9 +258,9 @@ def wrap_os_errors(what: str) -> Iterator[None]:
 
 
 def storage_error(error: OSError, what: str) -> StorageError:
-    """Return the `StorageError` for an operating system error while using `what`."""
+    """Translate an operating system error that occurred while accessing `what`."""
     if error.errno in (errno.EMFILE, errno.ENFILE):
-        # As with a full disk, nothing was written, and a later try may succeed.
+        # As with a full disk, nothing was written and a retry may succeed.
         return StorageError(
             f"too many files are open: {what} was not written; raise the limit (`ulimit -n`)",
             reason="full",

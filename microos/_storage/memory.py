@@ -1,23 +1,22 @@
-"""An in-memory disk that distinguishes durable data from data that is only visible.
+"""An in-memory disk that distinguishes durable data from data that is merely visible.
 
-Nodes without a data directory keep their files here, and the simulator injects disk faults into it.
+Nodes without a data directory keep their files here, and the simulator uses it to inject disk
+faults. `MemoryDisk` is the disk itself and outlives processes, each of which gets a handle from
+`attach()`. Unsynced changes are recorded in order:
 
-`MemoryDisk` is the disk itself and survives all processes. `attach()` returns the handle of one
-process. Unsynced changes are recorded in order:
+    write ──▶ visible ──(sync)──▶ durable       file contents
+    create, rename, remove ──(Disk.sync)──▶     directory entries
 
-    write ──▶ seen ──(sync)──▶ durable          the bytes of a file
-    create, rename, remove ──(Disk.sync)──▶     the names in the directory
+`crash` models power loss. An unsynced write may be kept, lost, cut off at any byte, or missing some
+of its 512-byte sectors, or it may only extend the file with zeros. Writes may reach the disk in any
+order, and an unsynced directory change is either kept or lost. After a failed sync, the data stays
+visible until the crash but no later sync makes it durable (see `disk.py`). `kill` ends only the
+process, so all of its writes stay visible.
 
-`crash` models power loss. An unsynced write may be kept, lost, cut at any byte, or lack some of its
-512-byte sectors. It may also extend the file by zeros only. Writes may reach the disk in any order.
-An unsynced name is kept or lost. After a failed sync, the data stays visible until the crash, and
-no later sync makes it durable (see `disk.py`). `kill` ends only the process, so all its writes stay
-visible.
+To inject faults:
 
-Faults:
-
-- `before` is awaited before each operation. It can delay the operation or fail it with OSError.
-- `full` refuses every operation that needs more space; `capacity` limits the total size.
+- `before` is awaited before each operation, and can delay it or fail it with `OSError`.
+- `full` fails every operation that needs more space, and `capacity` limits the total size.
 
 Without `before`, operations complete without a checkpoint.
 """
@@ -62,32 +61,33 @@ class _RemoveOp(msgspec.Struct, frozen=True):
 
 
 class MemoryDisk:
-    """The disk: one directory, shared by all processes that use it in turn."""
+    """A simulated disk with a single directory, used by one process at a time."""
 
     def __init__(self) -> None:
         self.before: Callable[[str, str], Awaitable[None]] | None = None
-        """Awaited before each operation with (operation, name). An OSError from it fails the
-        operation.
+        """A hook that is awaited with (operation, name) before each operation, and may raise
+        `OSError` to fail it.
 
-        File operations: `open read write sync resize close`. Directory operations: `rename
-        remove names syncdir`, the last two with an empty name. A write with `sync=True` is a
-        `write` followed by a `sync`."""
+        The file operations are `open`, `read`, `write`, `sync`, `resize` and `close`. The directory
+        operations are `rename`, `remove`, `names` and `syncdir`, of which the last two have an
+        empty name. A write with `sync=True` counts as a `write` followed by a `sync`.
+        """
         self.full = False
-        """Refuse every operation that needs more space (ENOSPC)."""
+        """Whether to fail every operation that needs more space with ENOSPC."""
         self.capacity = inf
-        """Limit for the total size of all files [bytes]."""
+        """Limit on the total size of all files, in bytes."""
         self._names: dict[str, _Inode] = {}
         self._durable: dict[str, _Inode] = {}
         self._unsynced: list[_CreateOp | _RenameOp | _RemoveOp] = []
         self._owner: MemoryHandle | None = None
         self._was_killed = False
-        """Whether the last process has ended while the machine went on."""
+        """Whether the last process exited while the machine kept running."""
 
     def attach(self) -> MemoryHandle:
-        """Return the handle of a new process.
+        """Return a handle for a new process.
 
         Raises:
-            StorageError: `locked`: another process uses the disk.
+            StorageError: With reason `locked`, if another process is using the disk.
         """
         if self._owner is not None:
             raise StorageError(
@@ -97,7 +97,7 @@ class MemoryDisk:
         return self._owner
 
     def kill(self) -> None:
-        """End the process. Its handle stops working; its writes stay visible."""
+        """Simulate killing the process, which invalidates its handle but keeps its writes."""
         self._owner = None
         self._was_killed = True
 
@@ -115,19 +115,19 @@ class MemoryDisk:
 
     @property
     def used(self) -> int:
-        """The total size of all files [bytes]."""
+        """The total size of all files, in bytes."""
         return sum(len(inode.seen) for inode in self._names.values())
 
     def durable(self) -> dict[str, bytes]:
-        """Return the files by name as they are after the worst possible crash."""
+        """Return the contents of each file as they would be after the worst possible crash."""
         return {name: bytes(inode.durable) for name, inode in sorted(self._durable.items())}
 
     def seen(self) -> dict[str, bytes]:
-        """Return the files by name as a process reads them now."""
+        """Return the contents of each file as a process would read them now."""
         return {name: bytes(inode.seen) for name, inode in sorted(self._names.items())}
 
     def restore(self, files: Mapping[str, bytes]) -> None:
-        """End the process and replace all files, for example with an old copy."""
+        """Detach the process and replace all files, for example with an old backup."""
         self._owner = None
         self._was_killed = False
         self._unsynced.clear()
@@ -144,7 +144,7 @@ class MemoryDisk:
 
 
 class MemoryHandle:
-    """The `Disk` of one process. After `crash`, `kill` or `close`, every operation fails."""
+    """One process's `Disk`. Every operation fails after `crash`, `kill` or `close`."""
 
     def __init__(self, memory_disk: MemoryDisk, *, predecessor_ended: bool) -> None:
         self._platter = memory_disk
@@ -194,7 +194,7 @@ class MemoryHandle:
         memory_disk._unsynced.append(change)
 
     async def _begin_operation(self, operation: str, name: str) -> MemoryDisk:
-        """Await the `before` hook; return the disk if the process is still attached."""
+        """Await the `before` hook, and return the disk if the process is still attached."""
         assert "/" not in name
         self._require_attached()
         if self._platter.before is not None:
@@ -264,7 +264,7 @@ class MemoryFile:
 
 
 class _SparseBytes:
-    """The bytes of a file. Zeros at its end take no memory."""
+    """File contents whose trailing zeros take no memory."""
 
     __slots__ = ("_data", "_size")
 
@@ -312,7 +312,7 @@ class _Inode:
         self.seen = _SparseBytes(data)
         self.unsynced: list[_WriteOp | _ResizeOp] = []
         self.sync_failed: list[_WriteOp | _ResizeOp] = []
-        """Changes whose sync failed. They are visible, and a crash may keep or lose them."""
+        """Changes whose sync failed. They remain visible, and a crash may keep or lose them."""
 
     def apply(self, change: _WriteOp | _ResizeOp) -> None:
         self.seen.apply(change)

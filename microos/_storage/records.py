@@ -1,44 +1,43 @@
-"""The binary format of one log segment: a header, batches of records, then zeros.
+"""The on-disk format of a WAL segment: a header, batches of records, and then zeros.
 
     header │ batch 1: record record │ batch 2: record │ … │ reserve │ seal │ zeros
 
-Header, 64 bytes. All numbers are little-endian:
+All integers are little-endian. The header is 64 bytes long:
 
 | offset | size | field |
 |---|---|---|
 | 0 | 8 | magic `MICROWAL` |
 | 8 | 2 | version, 1 |
-| 10 | 2 | size of the header, 64 |
+| 10 | 2 | header size, 64 |
 | 12 | 4 | cluster epoch |
-| 16 | 16 | cluster id |
-| 32 | 16 | node id |
-| 48 | 8 | sequence of the segment, from 1, without gaps |
-| 56 | 4 | CRC of the previous segment's seal, 0 in the first segment |
-| 60 | 4 | CRC-32 of bytes 0–59; also the *salt* of all records in this segment |
+| 16 | 16 | cluster ID |
+| 32 | 16 | node ID |
+| 48 | 8 | segment sequence number, consecutive from 1 |
+| 56 | 4 | CRC of the previous segment's seal, or 0 in the first segment |
+| 60 | 4 | CRC-32 of bytes 0–59, which is also the *salt* for this segment's records |
 
-Record, aligned to 8 bytes:
+Records are aligned to 8 bytes:
 
 | offset | size | field |
 |---|---|---|
-| 0 | 4 | length of the payload |
-| 4 | 4 | CRC-32, started with the salt, over bytes 0–3, 8–15 and the payload |
+| 0 | 4 | payload length |
+| 4 | 4 | CRC-32, seeded with the salt, of bytes 0–3, 8–15 and the payload |
 | 8 | 1 | kind: 1 hard state, 2 entries, 3 snapshot mark, 4 seal |
-| 9 | 1 | flags: 1 last of its batch, 2 reset (marks only: ignore the log before it) |
-| 10 | 2 | low half of the CRC-32, started with the salt, over bytes 0–3, 8–9 and 12–15 |
-| 12 | 4 | batch number, from 1 in each segment; one batch is one sync |
-| 16 | … | payload: MessagePack of the value, padded with zeros |
-| end | 1 | 0xA5, the last byte of the record |
+| 9 | 1 | flags: 1 last in its batch, 2 reset (marks only: ignore the preceding log) |
+| 10 | 2 | low half of the CRC-32, seeded with the salt, of bytes 0–3, 8–9 and 12–15 |
+| 12 | 4 | batch number, from 1 in each segment; each batch is one fsync |
+| 16 | … | MessagePack payload, padded with zeros |
+| end | 1 | 0xA5, the record's last byte |
 
-A batch is valid only as a whole. Batch n + 1 is written only after the sync of batch n has
-returned, and it overwrites zeros. Power loss can therefore damage only the last batch. The damaged
-part is then zero, either from some byte to the end or in whole sectors. Such a batch is *torn*; it
-was never acknowledged. Any other invalid byte is *damage*.
+A batch is valid only as a whole. Batch n + 1 is written over zeros, and only after the fsync of
+batch n has returned, so power loss can affect only the last batch. The missing part then reads as
+zeros, either from some byte to the end or in whole sectors. Such a batch is a *torn write*, and was
+never acknowledged. Any other invalid byte is *corruption*.
 
-The salt invalidates records left over from other segments. The CRC of the record header confirms
-the length of an invalid record. Its last byte, which is never zero, shows whether the end of the
-record was written.
+The salt invalidates leftover records from other segments. The header CRC makes the length of an
+invalid record trustworthy, and the nonzero last byte shows whether its end was written.
 
-If a whole sector of the last batch is zero, damage cannot be distinguished from tearing.
+If a whole sector of the last batch is zero, corruption is indistinguishable from a torn write.
 """
 
 import struct
@@ -77,7 +76,7 @@ class RecordKind(IntEnum):
 
 
 class WalRecord(msgspec.Struct, frozen=True, gc=False):
-    """One record without its position."""
+    """A record, independent of its position in a segment."""
 
     kind: int
     payload: bytes
@@ -85,17 +84,16 @@ class WalRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class SegmentSeal(msgspec.Struct, frozen=True, array_like=True):
-    """The last record of a full segment. The next header contains its CRC and so links both."""
+    """The last record of a full segment. Its CRC in the next header chains the two together."""
 
     sequence: int
-    """Sequence of the next segment."""
+    """Sequence number of the next segment."""
     last: int
-    """CRC of the batch before the seal. It differs between copies of a segment with other
-    contents."""
+    """CRC of the preceding batch, which distinguishes copies of a segment that have diverged."""
 
 
 class WalBatch(msgspec.Struct, frozen=True):
-    """The records that became durable with one sync."""
+    """The records that were made durable by a single fsync."""
 
     number: int
     start: int
@@ -104,7 +102,7 @@ class WalBatch(msgspec.Struct, frozen=True):
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
-    """The owner of a segment and its position in the log."""
+    """Identifies a segment's owner and its position in the log."""
 
     epoch: int
     cluster: bytes
@@ -120,11 +118,11 @@ class SegmentContents(msgspec.Struct, frozen=True):
 
     batches: tuple[WalBatch, ...]
     end: int
-    """Offset after the last valid batch."""
+    """The offset just past the last valid batch."""
     used: int
-    """Offset after the last byte that is not zero. Greater than `end` only if torn or damaged."""
+    """The offset just past the last nonzero byte. It exceeds `end` only if torn or corrupt."""
     damaged: int | None
-    """Offset of damage that power loss cannot explain. None if the segment is intact or torn."""
+    """The offset of corruption that power loss can't explain, or None if there is none."""
 
 
 def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> bytes:
@@ -144,7 +142,7 @@ def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> 
 
 
 def decode_header(data: bytes) -> SegmentHeader | None:
-    """Return the header of a segment, or None if it is invalid."""
+    """Decode a segment's header, or return None if it is invalid."""
     if len(data) < HEADER_SIZE or data[60:64] != _CRC.pack(crc32(data[:60])):
         return None
     magic, version, size, epoch, cluster, node, sequence, previous = _HEADER.unpack_from(data)
@@ -159,11 +157,11 @@ def salt_of(header: bytes) -> int:
 
 
 def encode_batch(records: Sequence[WalRecord], number: int, salt: int) -> bytes:
-    """Return one encoded batch, to be written and synced in one operation.
+    """Encode a batch, which must be written and synced in a single operation.
 
     Args:
-        records: At least one. The last one is marked as the end of the batch.
-        number: The batch number within the segment, from 1.
+        records: One or more records, the last of which is flagged as ending the batch.
+        number: The batch number within the segment, starting at 1.
     """
     assert records
     assert number > 0
@@ -175,15 +173,15 @@ def encode_batch(records: Sequence[WalRecord], number: int, salt: int) -> bytes:
 
 
 def check_of(batch: bytes) -> int:
-    """Return the CRC of the first record of an encoded batch, which other records refer to."""
+    """Return the CRC of an encoded batch's first record, by which other records refer to it."""
     return int(_HEAD.unpack_from(batch)[1])
 
 
 def read_segment(data: bytes, salt: int) -> SegmentContents:
-    """Return all valid batches of a segment, and whether the rest is empty, torn or damaged.
+    """Return a segment's valid batches, and whether the remainder is empty, torn or corrupt.
 
     Cost:
-        O(bytes used). After an invalid record, every 8-byte offset behind it is examined.
+        O(bytes used). After an invalid record, every subsequent 8-byte offset is examined.
     """
     batches: list[WalBatch] = []
     records: list[WalRecord] = []
@@ -210,7 +208,7 @@ def _encode(record: WalRecord, flags: int, number: int, salt: int) -> tuple[byte
 
 
 def _record(data: bytes, offset: int, salt: int) -> tuple[WalRecord, int, bool] | None:
-    """Return (record, batch number, is last of its batch), or None if there is no valid record."""
+    """Parse (record, batch number, is last in batch), or return None if the record is invalid."""
     length = _length(data, offset, salt)
     if length is None or offset + HEAD_SIZE + length > len(data):
         return None
@@ -238,7 +236,7 @@ def _number(data: bytes, offset: int) -> int:
 
 def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> bool:
     """Return whether power loss explains the invalid record at `offset` in the unfinished batch."""
-    # Do not look into records of this batch: a user may have stored a value that looks like a log.
+    # Skip over this batch's payloads, because a stored value may itself look like a log.
     after = offset
     while (length := _length(data, after, salt)) is not None and _number(data, after) == number:
         after += _size(length)
@@ -247,7 +245,7 @@ def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> boo
         if found is not None and found[1] > number:
             # A later batch exists, so the invalid record had been synced.
             return False
-    # Power was lost again while a torn end was being zeroed. A valid header is never all zeros.
+    # Power was lost again while a torn tail was being zeroed. A valid header is never all zeros.
     if not data[offset : offset + HEAD_SIZE].strip(b"\0"):
         return True
     length = _length(data, offset, salt)
@@ -256,7 +254,7 @@ def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> boo
         region = used
     else:
         end = region = offset + _size(length)
-    # The end of the record and everything after it was not written.
+    # Neither the end of the record nor anything after it was written.
     if used < end or (length is None and used == end):
         return True
     starts = [offset, *range(offset - offset % SECTOR + SECTOR, region, SECTOR)]
@@ -268,7 +266,7 @@ def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> boo
 
 
 def _size(length: int) -> int:
-    """Return the size of a record: header, payload and last byte, aligned to 8."""
+    """Return a record's size, including its header, end marker and alignment padding."""
     return HEAD_SIZE + length + 8 & ~7
 
 

@@ -1,11 +1,13 @@
-"""Recovers the state of a member from the bytes of its log, without I/O.
+"""Sans-I/O recovery of a member's state from the contents of its write-ahead log.
 
-    segments ─▶ check headers, sequence and seals ─▶ apply batches in order ─▶ hard state, log, mark
+    segments ─▶ check headers, sequence and seals ─▶ replay batches ─▶ hard state, log, mark
 
-Only the end of the last segment may be torn. `wal.py` truncates it, then rewrites and syncs the
-last valid batch. After a failed sync, the page cache may contain data that the disk does not have.
-Any other invalid data is damage. It raises an error and is never truncated, because it may contain
-acknowledged votes and entries.
+Only the tail of the last segment may be torn. `wal.py` truncates it, and then rewrites and syncs
+the last valid batch, because after a failed fsync the page cache may hold data that never reached
+the disk.
+
+Any other invalid data is corruption. It raises an error and is never truncated, because it may
+contain acknowledged votes and entries.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -41,7 +43,7 @@ _decode_seal: Decoder[SegmentSeal] = Decoder(SegmentSeal)
 
 
 class WalTail(msgspec.Struct, frozen=True):
-    """The position at which the log continues."""
+    """The position at which writing resumes."""
 
     sequence: int
     salt: int
@@ -49,12 +51,12 @@ class WalTail(msgspec.Struct, frozen=True):
     number: int
     """Number of the next batch."""
     last_start: int
-    """Start of the last valid batch. The bytes from here to `end` must be written again."""
+    """Start of the last valid batch. The bytes from here to `end` must be rewritten."""
     end: int
     used: int
     """The bytes from `end` to here are torn and must be zeroed."""
     seal: int | None
-    """CRC of the seal if the segment is closed and the next one does not exist yet."""
+    """CRC of the seal, if this segment is sealed but the next one doesn't exist yet."""
 
 
 class RecoveredLog(msgspec.Struct, frozen=True):
@@ -62,22 +64,22 @@ class RecoveredLog(msgspec.Struct, frozen=True):
 
     hard_state: HardState
     entries: tuple[RaftEntry, ...]
-    """Contiguous; the first index is at most `mark.index + 1`."""
+    """Contiguous entries that start no later than `mark.index + 1`."""
     mark: SnapshotMark | None
     """The snapshot that precedes `entries`."""
     highest: dict[int, Index]
-    """The highest valid entry of each segment by sequence, ascending; 0 if it has none."""
+    """The highest valid entry index in each segment (0 if none), in ascending segment order."""
     tail: WalTail | None
-    """None if there is no log yet."""
+    """Where to resume writing, or None if there is no log yet."""
 
 
 def segment_name(sequence: int) -> str:
-    """Return the file name of a segment. Names sort by sequence."""
+    """Return a segment's file name. Names sort by sequence number."""
     return f"{PREFIX}{sequence:016x}{SUFFIX}"
 
 
 def records_of(batches: Sequence[PersistBatch]) -> list[WalRecord]:
-    """Return the records for new log contents: received snapshots and entries."""
+    """Return the records for the snapshots and entries in `batches`."""
     records: list[WalRecord] = []
     for batch in batches:
         if batch.snapshot is not None:
@@ -88,7 +90,7 @@ def records_of(batches: Sequence[PersistBatch]) -> list[WalRecord]:
 
 
 def hard_state_of(batches: Sequence[PersistBatch], known: HardState) -> HardState:
-    """Return the hard state after `batches`; it never goes back behind `known`."""
+    """Return the hard state after `batches`, which is never older than `known`."""
     for batch in batches:
         if batch.hard_state is not None:
             known = newer(known, batch.hard_state)
@@ -100,9 +102,10 @@ def hard_state_record(hard_state: HardState) -> WalRecord:
 
 
 def newer(known: HardState, found: HardState) -> HardState:
-    """Merge two hard states: the later term with its vote, and the higher commit index.
+    """Merge two hard states, taking the later term with its vote, and the higher commit index.
 
-    A hard state that a full disk refused may be written again, after a later one.
+    They can be out of order, because a write that failed on a full disk may be retried after a
+    later one.
     """
     commit = max(known.commit, found.commit)
     if found.term > known.term:
@@ -114,15 +117,15 @@ def newer(known: HardState, found: HardState) -> HardState:
 
 
 def recover(segments: Mapping[str, bytes], identity: DirectoryIdentity) -> RecoveredLog:
-    """Return the state recovered from the segments.
+    """Replay the segments and return the recovered state.
 
     Args:
-        segments: The contents of the segments by file name.
+        segments: The contents of each segment, keyed by file name.
         identity: The expected owner.
 
     Raises:
-        StorageError: `foreign`: the log belongs to another node, cluster or epoch.
-        DamagedError: Data, a segment or an entry is missing or damaged.
+        StorageError: With reason `foreign`, if the log belongs to another node, cluster or epoch.
+        CorruptionError: If a record, segment or entry is missing or corrupt.
 
     Cost:
         About 1 µs per record, plus decoding.
@@ -150,9 +153,9 @@ def recover(segments: Mapping[str, bytes], identity: DirectoryIdentity) -> Recov
 def _read(
     segments: Mapping[str, bytes], identity: DirectoryIdentity
 ) -> Iterator[tuple[str, SegmentHeader, SegmentContents, int | None]]:
-    """Yield the segments in order, each with the CRC of its seal, if any.
+    """Validate and yield the segments in order, each with the CRC of its seal, if any.
 
-    Each has at least one batch.
+    Every segment has at least one batch.
     """
     names = sorted(segments)
     previous: int | None = None
@@ -168,7 +171,7 @@ def _read(
             raise _corruption_error(name, 56, "the check of the seal before it")
         contents = read_segment(segments[name], header.salt)
         if contents.damaged is not None or not contents.batches:
-            # The first batch is durable before the segment gets its name.
+            # The first batch is synced before the segment is renamed, so it can't be missing.
             raise _corruption_error(
                 name, contents.damaged or HEADER_SIZE, "a record as it was written"
             )
@@ -200,7 +203,7 @@ def _seal_crc(header: SegmentHeader, contents: SegmentContents) -> int | None:
 
 
 class _LogState:
-    """Rebuilds the state of the log by applying its records in order."""
+    """Rebuilds the log's state by replaying its records in order."""
 
     def __init__(self) -> None:
         self._hard_state = HardState()
@@ -235,10 +238,10 @@ class _LogState:
                 raise _corruption_error(name, offset, "a record of a kind known to this version")
 
     def _append(self, entries: list[RaftEntry], name: str, offset: int) -> None:
-        """Append entries, replacing the log from their first index on.
+        """Append entries, overwriting the log from their first index onward.
 
-        If the log is empty, they may start at any index: a later snapshot mark may cover the
-        entries before them. `finish` checks that it does.
+        If the log is empty, they may start at any index, because a later snapshot mark may cover
+        the entries before them. `finish` checks that one does.
         """
         first = entries[0].index if entries else 0
         if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:

@@ -1,41 +1,41 @@
-"""Snapshot files: the state of all state machines at one log index.
+"""Snapshot files, which hold the state of all state machines at one log index.
 
-The state and its index are in one file, so a crash cannot separate them (etcd#13766). A snapshot
-has the same format on disk and on the network. Its file name is `snap-<index>-<term>.snap`, each
-number with 16 hexadecimal digits. Format, little-endian:
+The state and its index share a file, so that a crash can't separate them (etcd#13766). The same
+format is used on disk and on the network. Files are named `snap-<index>-<term>.snap`, with 16
+hexadecimal digits for each number. All integers are little-endian. The header comes first:
 
 | offset | size | field |
 |---|---|---|
 | 0 | 8 | magic `MICROSNP` |
 | 8 | 2 | version, 2 |
-| 10 | 2 | size of this header, 32 |
+| 10 | 2 | header size, 32 |
 | 12 | 4 | zero |
 | 16 | 8 | index |
 | 24 | 4 | zero |
 | 28 | 4 | CRC-32 of bytes 0–27 |
 
-Chunks follow, each aligned to 8. The first chunk contains the mark as MessagePack:
+It is followed by chunks aligned to 8 bytes, the first of which holds the mark as MessagePack:
 
 | offset | size | field |
 |---|---|---|
 | 0 | 4 | length |
-| 4 | 4 | number, from 0 |
-| 8 | 8 | xxh3-64 of the payload, seeded with the chunk's offset in the file |
-| 16 | … | payload, padded with zeros to 8 |
+| 4 | 4 | chunk number, from 0 |
+| 8 | 8 | xxh3-64 of the payload, seeded with the chunk's file offset |
+| 16 | … | payload, zero-padded to a multiple of 8 |
 
-The file ends with a trailer of 32 bytes:
+The file ends with a 32-byte trailer:
 
 | offset | size | field |
 |---|---|---|
-| 0 | 8 | size of the file |
+| 0 | 8 | file size |
 | 8 | 8 | xxh3-64 of everything before the trailer |
 | 16 | 8 | magic `SNAPDONE` |
 | 24 | 4 | number of chunks, including the mark |
 | 28 | 4 | CRC-32 of the trailer's first 28 bytes |
 
-A file is valid only as a whole, and it is used only after the log refers to it. The steps are:
-write a temporary file, sync, rename, sync the directory, write the mark to the log, delete older
-snapshots.
+A file is valid only as a whole, and is used only once the log refers to it. To save one, we write a
+temporary file, sync it, rename it, sync the directory, write the mark to the log, and finally
+delete older snapshots.
 """
 
 from __future__ import annotations
@@ -60,10 +60,10 @@ VERSION = 2
 HEAD_SIZE = 32
 TRAILER_SIZE = 32
 CHUNK_MAX = 4 * limits.MIB
-"""Longest chunk accepted. State machines produce chunks of at most `limits.SNAPSHOT_CHUNK`."""
+"""The largest chunk accepted. State machines produce at most `limits.SNAPSHOT_CHUNK` bytes."""
 
 WRITE_BYTES = 1 * limits.MIB
-"""Size of one write, so that writes to the log can run in between."""
+"""Bytes per write, kept small so that WAL writes can be interleaved."""
 
 _HEAD = struct.Struct("<8sHHIQI")
 _CHUNK = struct.Struct("<IIQ")
@@ -81,18 +81,19 @@ def snapshot_name(mark: SnapshotMark) -> str:
 
 
 def encode_snapshot(mark: SnapshotMark, chunks: Iterable[bytes]) -> bytes:
-    """Return a whole snapshot file as bytes, for the disk or the network."""
+    """Encode a complete snapshot file, for the disk or the network."""
     return b"".join(_pieces(mark, chunks))
 
 
 def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, tuple[bytes, ...]]:
-    """Return (mark, chunks) of a whole snapshot file.
+    """Decode a complete snapshot file into its mark and chunks.
 
     Args:
-        name: The file name to use in errors.
+        name: The file name to use in error messages.
 
     Raises:
-        DamagedError: The file is incomplete or damaged, or has another format (`foreign`).
+        CorruptionError: If the file is incomplete or corrupt, or, with reason `foreign`, if it has
+            a different format version.
     """
     end = len(data) - TRAILER_SIZE
     head = data[: _HEAD.size]
@@ -120,10 +121,11 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
 
 
 async def write_snapshot(disk: Disk, mark: SnapshotMark, chunks: Iterable[bytes]) -> str:
-    """Write a snapshot file, durable on return; return its name.
+    """Write a snapshot file durably, and return its name.
 
     Raises:
-        StorageError: `full`, `failed`. The log is unchanged, and the partial file was removed.
+        StorageError: With reason `full` or `failed`. The log is unchanged, and the partial file has
+            been removed.
     """
     name = snapshot_name(mark)
     with wrap_os_errors(name):
@@ -132,10 +134,10 @@ async def write_snapshot(disk: Disk, mark: SnapshotMark, chunks: Iterable[bytes]
 
 
 async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
-    """Return the raw snapshot file for `mark`. It is not validated; `decode_snapshot` does that.
+    """Return the raw snapshot file for `mark`, leaving validation to `decode_snapshot`.
 
     Raises:
-        StorageError: `damaged`: the file does not exist. `failed`.
+        StorageError: With reason `damaged` if the file is missing, or `failed`.
     """
     name = snapshot_name(mark)
     with wrap_os_errors(name):
@@ -148,10 +150,11 @@ async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
 
 
 async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
-    """Return the saved state for `mark`, in the chunks in which it was written.
+    """Return the saved state for `mark`, in the chunks that it was written in.
 
     Raises:
-        StorageError: `damaged`: the file is missing, damaged, or has another mark. `failed`.
+        StorageError: With reason `damaged` if the file is missing, corrupt or has a different mark,
+            or `failed`.
     """
     name = snapshot_name(mark)
     found, chunks = decode_snapshot(await read_snapshot_bytes(disk, mark), name)
@@ -161,19 +164,19 @@ async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
 
 
 async def drop_older(disk: Disk, mark: SnapshotMark) -> None:
-    """Delete the snapshots older than `mark`. The log must already refer to `mark`.
+    """Delete the snapshots older than `mark`, which the log must already refer to.
 
     Raises:
-        StorageError: `failed`.
+        StorageError: With reason `failed`.
     """
     await _drop(disk, lambda name: name < snapshot_name(mark))
 
 
 async def drop_others(disk: Disk, mark: SnapshotMark | None) -> None:
-    """Delete all snapshots except the one for `mark`. Called at start, when they are unused.
+    """Delete all snapshots except the one for `mark`. Called at startup, when none is in use.
 
     Raises:
-        StorageError: `failed`.
+        StorageError: With reason `failed`.
     """
     await _drop(disk, lambda name: mark is None or name != snapshot_name(mark))
 
@@ -188,7 +191,7 @@ async def _drop(disk: Disk, unwanted: Callable[[str], bool]) -> None:
 
 
 def _pieces(mark: SnapshotMark, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the file in pieces, so that memory never holds it twice."""
+    """Yield the file piece by piece, to avoid holding a second copy in memory."""
     head = _HEAD.pack(MAGIC, VERSION, HEAD_SIZE, 0, mark.index, 0)
     head += _CRC.pack(crc32(head))
     whole = xxhash.xxh3_64(head)
@@ -207,7 +210,7 @@ def _pieces(mark: SnapshotMark, chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _joined(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small pieces into writes of about `WRITE_BYTES`."""
+    """Coalesce small pieces into writes of about `WRITE_BYTES`."""
     buffer = bytearray()
     for piece in pieces:
         buffer += piece
@@ -218,7 +221,7 @@ def _joined(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _payloads(data: bytes, name: str) -> list[bytes]:
-    """Validate the trailer, the chunks and the checksum of the file; return the payloads."""
+    """Validate the trailer, chunks and file checksum, and return the payloads."""
     end = len(data) - TRAILER_SIZE
     trailer = data[end:-4]
     if data[-4:] != _CRC.pack(crc32(trailer)):
@@ -236,14 +239,14 @@ def _payloads(data: bytes, name: str) -> list[bytes]:
         offset += _CHUNK.size + len(payload) + -len(payload) % 8
     if offset != end or len(found) != count:
         raise _corruption_error(name, end, f"{count} chunks up to the trailer")
-    # The chunks are intact, but not necessarily their padding.
+    # The chunk checksums don't cover the padding.
     if whole != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
         raise _corruption_error(name, end, "the checksum of these chunks")
     return found
 
 
 def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
-    """Return the payload of the chunk at `offset`, or None if it is damaged."""
+    """Return the payload of the chunk at `offset`, or None if it is corrupt."""
     if offset + _CHUNK.size > end:
         return None
     length, found, check = _CHUNK.unpack_from(data, offset)

@@ -1,14 +1,13 @@
-"""A real directory. A lock protects it, and one thread does all its I/O in order.
+"""A real data directory, protected by a lock, with all I/O serialized on one thread.
 
     task ──▶ queue ──▶ thread: pwritev, fdatasync ──run_sync_soon──▶ task
 
-A write and its sync are one job for the thread. A dedicated thread is faster than `trio.to_thread`:
-a synced write of 300 B takes 160–185 µs instead of 217–401 µs. It also preserves the order of
-operations. The queue needs no limit, because it holds at most one job per waiting task and those of
-cancelled tasks.
+A write and its sync form a single job. The dedicated thread preserves the order of operations and
+is faster than `trio.to_thread`: a synced 300-byte write takes 160–185 µs instead of 217–401 µs. The
+queue needs no limit, because it holds at most one job per waiting or cancelled task.
 
-If a waiting task is cancelled, it continues at once, but the thread still completes the job. The
-caller must therefore not modify its buffers before the job is done.
+A cancelled task resumes immediately, but the thread still completes its job, so the caller must not
+modify the buffers until then.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from microos.errors import StorageError
 
 LOCK = "lock"
 LOCK_SIZE = 200
-"""The lock file is shorter. It contains the process id, and where the file is (`_place`)."""
+"""An upper bound on the size of the lock file, which holds the PID and `_lock_fingerprint`."""
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""Random id of the last start of this machine (Linux, random(4))."""
+"""A random ID that changes whenever this machine boots (Linux; see random(4))."""
 
 BUFFERS_MAX = 512
 """Buffers per pwritev call. Linux allows 1024."""
@@ -47,7 +46,7 @@ T = TypeVar("T")
 
 
 class SystemDisk:
-    """A directory in the file system, locked until `close` or the end of the process."""
+    """A directory in the file system, which stays locked until `close` or process exit."""
 
     def __init__(
         self, thread: _DiskThread, directory: int, lock: int, predecessor_ended: bool
@@ -57,7 +56,7 @@ class SystemDisk:
         self._directory = directory
         self._lock = lock
         self._open: dict[int, None] = {}
-        """Descriptors of open files. Only the thread uses this."""
+        """The open file descriptors. Only the I/O thread touches this."""
         self._closed = False
         close_in_children(self, SystemDisk._close_copies)
 
@@ -68,10 +67,11 @@ class SystemDisk:
 
     @staticmethod
     async def at(path: Path) -> SystemDisk:
-        """Lock the directory `path` for this process. Create it with mode 0700 if necessary.
+        """Lock the directory `path` for this process, creating it with mode 0700 if necessary.
 
         Raises:
-            StorageError: `locked`: another process uses it. `failed`: the directory is unusable.
+            StorageError: With reason `locked` if another process is using the directory, or
+                `failed` if it is unusable.
         """
         thread = _DiskThread()
         try:
@@ -106,16 +106,16 @@ class SystemDisk:
 
         Closing the disk proves nothing about application threads that outlive their node.
         """
-        with suppress(OSError):  # A file system that can't do this fails `_is_unused` too.
+        with suppress(OSError):  # A file system without flock support fails `_is_unused` too.
             # Deliberately never closed: the operating system releases the lock with the process.
             fcntl.flock(os.dup(self._directory), fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     async def close(self) -> None:
-        """Close the directory and release its lock after all pending operations. Idempotent."""
+        """Close the directory and release its lock once pending operations finish. Idempotent."""
         if self._closed:
             return
         self._closed = True
-        # Queue the job before waiting, so that a cancelled caller closes the disk too.
+        # Queue the job before waiting, so that the disk is closed even if we are cancelled.
         job = self._thread.begin(self._close_here)
         self._thread.stop()
         await job.wait()
@@ -125,7 +125,7 @@ class SystemDisk:
             raise OSError(errno.EBADF, "the disk was closed")
         return await self._thread.run(work)
 
-    # Functions that run on the thread.
+    # These run on the I/O thread.
 
     def _open_here(self, name: str, create: bool) -> int:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
@@ -176,22 +176,22 @@ class SystemFile:
         await self._disk._thread.begin(work).wait()
 
     async def _run(self, work: Callable[[], T]) -> T:
-        # The system reuses descriptor numbers, so never use one after closing it.
+        # Descriptor numbers are reused, so a closed one could refer to a different file.
         if self._closed:
             raise OSError(errno.EBADF, "the file is closed")
         return await self._disk._run(work)
 
 
 class _DiskThread:
-    """Runs jobs one at a time, in the order in which they were queued."""
+    """A thread that runs jobs one at a time, in FIFO order."""
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[_DiskJob | None] = SimpleQueue()
-        # A daemon thread, so that a hanging disk cannot keep the process from ending.
+        # Use a daemon thread, so that a hung disk can't keep the process from exiting.
         threading.Thread(target=self._work, name="microos-disk", daemon=True).start()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` on the thread; return its result or raise its exception."""
+        """Run `work` on the thread, and return its result or raise its exception."""
         await trio.lowlevel.checkpoint_if_cancelled()
         result: T = await self.begin(work).wait()
         return result
@@ -202,7 +202,7 @@ class _DiskThread:
         return job
 
     def stop(self) -> None:
-        """End the thread after the jobs queued so far."""
+        """Stop the thread once the jobs queued so far have run."""
         self._jobs.put(None)
 
     def _work(self) -> None:
@@ -211,7 +211,7 @@ class _DiskThread:
 
 
 class _DiskJob:
-    """A function to run on the thread, for a task that waits for its result."""
+    """A function to run on the I/O thread, whose result a trio task waits for."""
 
     def __init__(self, work: Callable[[], Any]) -> None:
         self._work = work
@@ -220,7 +220,7 @@ class _DiskJob:
         self._outcome: outcome.Outcome[Any]
 
     def do(self) -> None:
-        """Run the function. Called on the thread."""
+        """Run the function. This is called on the I/O thread."""
         self._outcome = outcome.capture(self._work)
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._ended.set)
@@ -282,10 +282,10 @@ def _is_unused(directory: int) -> bool:
 
 
 def _place(lock: int) -> bytes:
-    """Identify the lock file until the machine restarts. Empty if the system has no boot id.
+    """Identify this lock file uniquely until the next reboot, or return b"" without a boot ID.
 
-    The lock proves nothing about a process that has locked a copy of the file, or the same file on
-    another machine.
+    Acquiring the lock proves nothing about a process that has locked a copy of the file, or the
+    same file on another machine.
     """
     try:
         boot = BOOT_ID.read_text().strip()
@@ -324,7 +324,7 @@ def _write(descriptor: int, data: Sequence[Buffer], offset: int, sync: bool) -> 
             views[0] = views[0][written:]
     if sync:
         os.fdatasync(descriptor)
-        if not os.fstat(descriptor).st_nlink:  # Another program has deleted the file.
+        if not os.fstat(descriptor).st_nlink:  # Another process has deleted the file.
             raise FileNotFoundError(errno.ENOENT, "the file was deleted")
 
 
@@ -338,7 +338,7 @@ def _resize(descriptor: int, size: int, allocate: bool) -> None:
     except OSError as error:
         if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
             raise
-        # The file system cannot reserve blocks. Writing zeros also allocates them.
+        # The file system doesn't support fallocate, so allocate the blocks by writing zeros.
         for offset in range(old, size, ZEROS):
             _write(descriptor, [bytes(min(ZEROS, size - offset))], offset, False)
 

@@ -1,22 +1,23 @@
-"""The write-ahead log of a member: segments on disk, one sync per batch.
+"""A member's write-ahead log: preallocated segments on disk, with one fsync per batch.
 
-    write(batches) ─▶ join ─▶ one write and one sync ─▶ durable
+    write(batches) ─▶ group commit ─▶ one write and one fsync ─▶ durable
 
     segment n   │ batches … │ reserve │ seal │          1. write segment n+1 under a temporary name
     segment n+1 │ hard state, mark │ batches …          2. write the seal of n, rename n+1
 
-The space for the next segment is allocated before the full one is sealed. A full disk is therefore
-detected (`full`) before anything has changed. The reserve at the end of each segment still accepts
-hard states and snapshot marks, so a member with a full disk can vote. Every segment begins with the
-hard state and the newest mark. Older segments can be deleted once a snapshot covers their entries.
+The next segment is preallocated before the current one is sealed, so a full disk is detected
+(`full`) before anything has changed. The reserve at the end of each segment still accepts hard
+states and snapshot marks, which lets a member with a full disk keep voting. Every segment starts
+with the hard state and the latest mark, so older segments can be deleted once a snapshot covers
+their entries.
 
-A new commit index alone causes no write; it is stored with the next batch. This also keeps all
-bytes of a batch under one sync, which `records.py` relies on.
+A new commit index doesn't trigger a write of its own, but is stored with the next batch. This also
+keeps all of a batch's bytes under a single fsync, which `records.py` relies on.
 
-Any other failed or cancelled write or sync closes the log permanently (`failed`). The state of the
-disk is then unknown, and a second sync could report success without writing the data.
+Any other failed or cancelled write or fsync closes the log permanently (`failed`), because the
+state of the disk is then unknown and a second fsync could report success without writing the data.
 
-Source: Ongaro's dissertation, §3.8 (state that must be durable before an answer). Segments and
+Source: Ongaro's dissertation, §3.8 (state that must be persisted before responding). Segments and
 batches follow etcd's WAL and LevelDB's log.
 """
 
@@ -74,17 +75,17 @@ from microos.raft.entry import HardState, PersistBatch, SnapshotMark
 BROKEN = ".broken"
 BROKEN_KEPT = 3
 RESERVE = 64 * limits.KIB
-"""Space at the end of each segment for hard states and marks only. It holds about 600 of them."""
+"""Bytes at the end of each segment that are reserved for about 600 hard states and marks."""
 
 SEAL_SIZE = 32
 ENTRY_OVERHEAD = 48
 
 
 async def set_aside_older(disk: Disk, identity: DirectoryIdentity) -> None:
-    """Rename the log and the snapshots of an earlier cluster epoch to `epoch-<n>-…`.
+    """Rename the log and snapshots of an earlier cluster epoch to `epoch-<n>-…`.
 
-    If interrupted, the next call continues: the last segment keeps its name until all others are
-    durable.
+    If this is interrupted, the next call resumes it, because the last segment keeps its name until
+    all other renames are durable.
     """
     with wrap_os_errors("the log of an earlier epoch"):
         names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
@@ -102,10 +103,10 @@ async def set_aside_older(disk: Disk, identity: DirectoryIdentity) -> None:
 
 
 class WriteAheadLog:
-    """The open log of one member. Several tasks may call its methods."""
+    """A member's open write-ahead log. It is safe to use from several tasks concurrently."""
 
     def __init__(self, disk: Disk, identity: DirectoryIdentity, segment_bytes: int) -> None:
-        """Use `open` instead."""
+        """Don't call this directly; use `open`."""
         assert segment_bytes >= 16 * SEAL_SIZE
         self._disk = disk
         self._identity = identity
@@ -119,11 +120,13 @@ class WriteAheadLog:
         self._written = HardState()
         """The hard state on disk. `_hard_state` may have a newer commit index."""
         self._entries_refused = False
-        """A full disk refused entries. Commit indexes received since then may refer to them."""
+        """Whether entries were lost to a full disk, so that later commit indexes may refer to
+        them.
+        """
         self._mark: SnapshotMark | None = None
 
         self._highest: dict[int, Index] = {}
-        """The highest entry of each segment by sequence, ascending."""
+        """The highest entry index in each segment, in ascending segment order."""
         self._sequence = 0
         self._salt = 0
         self._number = 1
@@ -136,17 +139,18 @@ class WriteAheadLog:
     async def open(
         disk: Disk, identity: DirectoryIdentity, *, segment_bytes: int = limits.SEGMENT_BYTES
     ) -> tuple[WriteAheadLog, RecoveredLog]:
-        """Recover the log in the directory, or create one; return it with the recovered state.
+        """Recover or create the log in the directory, and return it with the recovered state.
 
-        A torn end is copied to a separate file and removed. Snapshots that the log does not refer
-        to are deleted.
+        A torn tail is saved to a separate file and then removed. Snapshots that the log doesn't
+        refer to are deleted.
 
         Args:
-            segment_bytes: Size of new segments. A larger batch gets a larger segment.
+            segment_bytes: The size of new segments. An oversized batch gets a larger one.
 
         Raises:
-            DamagedError: Nothing was changed. The member must not vote again.
-            StorageError: `foreign`, `full`, `failed`.
+            CorruptionError: If the log is corrupt. Nothing is changed, and the member must never
+                vote again.
+            StorageError: With reason `foreign`, `full` or `failed`.
         """
         if await is_quarantined(disk):
             raise CorruptionError(
@@ -166,18 +170,18 @@ class WriteAheadLog:
         return wal, recovered
 
     async def write(self, batches: Sequence[PersistBatch]) -> None:
-        """Write the output of a Raft core, in order; durable on return if the core requires it.
+        """Write the Raft core's batches in order. All but a bare commit index is durable on return.
 
-        Batches are joined into one write and one sync for up to `limits.WAL_BATCH_MAX` bytes.
+        Up to `limits.WAL_BATCH_MAX` bytes of batches are grouped into one write and one fsync.
 
         Raises:
-            StorageError: `full`: some of the first batches may be durable, and nothing is damaged.
-                The caller may retry the same batches later. Batches with hard states alone are
-                still accepted. `failed`: permanent.
+            StorageError: With reason `full` if the disk is full. A prefix of the batches may be
+                durable, but nothing is corrupt, so the same batches can be retried later; batches
+                that contain only a hard state are still accepted. Reason `failed` is permanent.
         """
         try:
             self._lock.acquire_nowait()
-        except trio.WouldBlock:  # `acquire` always lets all other tasks run first.
+        except trio.WouldBlock:  # Avoid `acquire` when uncontended, because it always yields.
             await self._lock.acquire()
         try:
             with self._final_errors():
@@ -187,10 +191,11 @@ class WriteAheadLog:
             self._lock.release()
 
     async def compact(self, mark: SnapshotMark) -> None:
-        """Record that the snapshot of `mark` is durable; delete the segments it covers.
+        """Record that the snapshot at `mark` is durable, and delete the segments that it covers.
 
         Raises:
-            StorageError: `full`: nothing has changed. `failed`: permanent.
+            StorageError: With reason `full`, in which case nothing has changed, or `failed`, which
+                is permanent.
         """
         async with self._lock:
             with self._final_errors():
@@ -204,7 +209,7 @@ class WriteAheadLog:
                     del self._highest[sequence]
 
     async def close(self) -> None:
-        """Write the pending commit index if there is space, then close. The disk stays open."""
+        """Flush the pending commit index if there is space, and close the log but not the disk."""
         async with self._lock:
             if self._file is not None and not self._failed and self._hard_state != self._written:
                 with suppress(StorageError), self._final_errors():
@@ -227,7 +232,7 @@ class WriteAheadLog:
         previous = self._hard_state
         current = hard_state_of(group, previous)
         if self._entries_refused and not records:
-            # The commit index may refer to the refused entries.
+            # The commit index may refer to entries that never reached the disk.
             current = HardState(current.term, current.vote, previous.commit)
         self._hard_state = current
         moved = (current.term, current.vote) != (previous.term, previous.vote)
@@ -268,7 +273,7 @@ class WriteAheadLog:
         self._written = hard_state
 
     async def _roll(self, room: int) -> None:
-        """Continue in a new segment with space for a batch of `room` bytes."""
+        """Roll over to a new segment that has space for a batch of `room` bytes."""
         seal = encode(SegmentSeal(self._sequence + 1, self._last_crc))
         data = encode_batch([WalRecord(RecordKind.SEAL, seal)], self._number, self._salt)
         assert len(data) <= SEAL_SIZE
@@ -281,7 +286,7 @@ class WriteAheadLog:
             await old.close()
 
     async def _prepare_segment(self, sequence: int, previous: int, room: int) -> _PreparedSegment:
-        """Write and sync a new segment under a temporary name, with all its space allocated."""
+        """Write and sync a fully preallocated segment under a temporary name."""
         header = encode_header(self._identity, sequence, previous)
         opening = [hard_state_record(self._written)]
         if self._mark is not None:
@@ -306,7 +311,7 @@ class WriteAheadLog:
         self._highest[new.sequence] = Index(0)
 
     def _covered(self, mark: SnapshotMark) -> list[int]:
-        """Return the oldest segments that the snapshot covers completely, never the current one."""
+        """Return the oldest segments that the snapshot fully covers, excluding the current one."""
         older = [(s, highest) for s, highest in self._highest.items() if s != self._sequence]
         return [s for s, _ in takewhile(lambda item: item[1] <= mark.index, older)]
 
@@ -325,8 +330,7 @@ class WriteAheadLog:
                 self._failed = str(error)
             raise
         except OSError as error:
-            # This includes ENOSPC: the space was already allocated, so the state of the disk is
-            # unknown.
+            # This includes ENOSPC: the space was preallocated, so the state of the disk is unknown.
             self._failed = f"the disk failed: {error.strerror or error}"
             raise StorageError(
                 f"{self._failed}; writes not yet synced may be lost; restart the node",
@@ -339,7 +343,7 @@ class WriteAheadLog:
     # Opening.
 
     async def _start(self, recovered: RecoveredLog, segments: Mapping[str, bytes]) -> None:
-        """Repair the end of the log, make the recovered data durable, and prepare for writing."""
+        """Repair the log's tail, make the recovered data durable, and prepare for writing."""
         names = await self._disk.names()
         tail = recovered.tail
         if tail is None and any(name.startswith("snap-") for name in names):
@@ -358,7 +362,7 @@ class WriteAheadLog:
             self._last_crc = check_of(data[tail.last_start : tail.end])
             self._sequence, self._salt, self._number = tail.sequence, tail.salt, tail.number
             self._offset, self._size = tail.end, tail.size
-        # After a failed sync of the directory, a visible name may not be durable.
+        # After a failed directory sync, a visible file name may not be durable.
         await self._disk.sync()
         if tail is None:
             await self._use_segment(await self._prepare_segment(1, 0, 0))
@@ -369,12 +373,12 @@ class WriteAheadLog:
         await drop_others(self._disk, self._mark)
 
     async def _repair_tail(self, tail: WalTail, data: bytes) -> DiskFile:
-        """Remove a torn end and write the last valid batch again; return the open segment.
+        """Remove a torn tail, rewrite the last valid batch, and return the open segment.
 
-        A torn end is not zeroed in place, because power loss during the write could leave bytes
-        that look like damage. Instead, a new copy of the segment replaces the old one. Only if the
-        disk has no space for the copy is the segment repaired in place. In the worst case, the
-        member is then quarantined at its next start.
+        Zeroing the tail in place is risky, because power loss during that write could leave bytes
+        that look like corruption, so the segment is replaced with a fresh copy. It is repaired in
+        place only if there is no space for the copy; at worst, the member is then quarantined on
+        its next start.
         """
         name = segment_name(tail.sequence)
         if tail.used > tail.end:
@@ -388,13 +392,13 @@ class WriteAheadLog:
                 await self._disk.rename(name + TEMPORARY_SUFFIX, name)
                 return file
         file = await self._disk.open(name)
-        self._file = file  # Ensures that the file is closed after an error.
+        self._file = file  # So that the file is closed if an error follows.
         rewritten = [data[tail.last_start : tail.end], bytes(tail.used - tail.end)]
         await file.write(rewritten, tail.last_start, sync=True)
         return file
 
     async def _save_broken(self, sequence: int, data: bytes) -> None:
-        """Save a copy of the removed bytes for analysis, if there is space."""
+        """Save a copy of the discarded bytes for debugging, if there is space."""
         with suppress(OSError):
             file = await self._disk.open(f"{PREFIX}{sequence:016x}{BROKEN}", create=True)
             try:
@@ -425,7 +429,7 @@ class _PreparedSegment(msgspec.Struct, frozen=True):
 
 
 def _groups(batches: Sequence[PersistBatch]) -> Iterator[list[PersistBatch]]:
-    """Yield the batches of one write: as many as fit, at least one."""
+    """Group the batches into writes, each with as many as fit and at least one."""
     group: list[PersistBatch] = []
     size = 0
     for batch in batches:
