@@ -1,4 +1,4 @@
-"""Databases: typed records on any database, used from every node."""
+"""Typed records in SQL and NoSQL databases, accessible from every node."""
 
 from typing import TYPE_CHECKING
 

@@ -1,8 +1,8 @@
-"""The URL of a database that consists of several servers.
+"""Parsing of database URLs that can list several servers.
 
     cassandra+tls://USER:PASSWORD@10.0.0.5,10.0.0.6:9042/NAME
 
-All parts but the scheme and one host are optional.
+Everything except the scheme and the first host is optional.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from urllib.parse import unquote, urlsplit
 
 
 class ServerAddress(NamedTuple):
-    """The parts of a URL."""
+    """The components of a database URL."""
 
     is_encrypted: bool
     servers: tuple[tuple[str, int], ...]
-    """Hosts and ports."""
+    """The host and port of each server."""
     credentials: tuple[str, str] | None
-    """User and password."""
+    """The user name and password, if the URL has them."""
     name: str
 
 
 def parse_address(url: str, port: int, encrypted: str) -> ServerAddress:
-    """Return the parts of a URL.
+    """Split a database URL into its components.
 
     Args:
-        port: Of servers whose port is not given.
-        encrypted: The scheme that selects TLS.
+        port: The default port.
+        encrypted: The scheme that selects TLS, such as `cassandra+tls`.
 
     Raises:
-        ValueError: The URL is wrong. The message does not contain it, because of its password.
+        ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
     parts = urlsplit(url)
     user, at, hosts = parts.netloc.rpartition("@")
@@ -45,7 +45,7 @@ def parse_address(url: str, port: int, encrypted: str) -> ServerAddress:
     if not is_known or not all(host for host, _ in servers):
         raise ValueError(
             f"expected {plain}://USER:PASSWORD@HOST:PORT,HOST:PORT/NAME, or {encrypted}://… for "
-            "TLS, and found another form; write special characters of the password as %XX"
+            "TLS; percent-encode any special characters in the password"
         )
     credentials = (unquote(name), unquote(password)) if at else None
     path = unquote(parts.path.strip("/"))

@@ -1,18 +1,18 @@
-"""The interface between microos and a kind of database.
+"""The interface that database backends implement.
 
     table handle ─▶ call ─▶ `db/_database.py` in a worker thread ─▶ backend ─▶ driver or client
 
-A backend stores rows and finds them. `Database` does everything else: it checks values, decides
-about conditions and lifetimes, and chooses versions. So a backend needs about a hundred lines.
+A backend only stores and queries rows. `Database` validates values, evaluates write conditions and
+TTLs, and assigns versions, which keeps a backend down to about a hundred lines.
 
-| scheme of the URL | backend |
+| URL scheme | backend |
 |---|---|
 | `sqlite` | `db/_sqlite.py` |
 | `postgresql` | `db/_postgresql.py` |
 | `mysql`, `mariadb` | `db/_mysql.py` |
 | `cassandra` | `db/_cassandra.py` |
 | `opensearch`, `elasticsearch` | `db/_opensearch.py` |
-| others | the entry point of this name in the group `microos.db` |
+| any other | the entry point with that name in the `microos.db` group |
 """
 
 from __future__ import annotations
@@ -26,156 +26,259 @@ import msgspec
 from microos.errors import MicroosError
 
 FieldKind = Literal["text", "integer", "float", "boolean", "time"]
-"""Of the values of a field: `str`, `int` of 64 bits, `float`, `bool`, or `datetime` in UTC."""
+"""The type of an indexed field: `str`, 64-bit `int`, `float`, `bool` or `datetime` in UTC."""
 
 FieldKinds = Mapping[str, FieldKind]
-"""The fields of a table by which its records are found. A name consists of letters, digits and
-underscores, and does not begin with an underscore."""
+"""The indexed fields of a table, by name. Names consist of letters, digits and underscores, and
+don't start with an underscore.
+"""
 
 FieldValue = str | int | float | bool | datetime
-"""A text has at most `limits.DB_STRING_LENGTH` characters, and no zero character."""
+"""The value of an indexed field. Strings have at most 255 characters, none of which is NUL."""
 
 NEVER = (1 << 63) - 1
-"""The expiry of a row without a lifetime."""
+"""The expiry time of a row that has no TTL."""
 
 
 def index_value(value: FieldValue | None) -> Any:
-    """Convert a value for a database without microsecond timestamps and with a distinct -0.0."""
+    """Convert a value for a database that lacks microsecond timestamps or distinguishes -0.0."""
     if isinstance(value, datetime):
         return (value - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
     return value + 0.0 if isinstance(value, float) else value
 
 
 class StoredRow(msgspec.Struct, frozen=True, array_like=True):
-    """A record, as a backend stores it. All times are in µs since 1970."""
+    """A record in the form that a backend stores. Times are in microseconds of Unix time.
+
+    Example:
+        >>> from microos.db import StoredRow
+        >>> now = 1_767_225_600_000_000
+        >>> row = StoredRow("o-1", now, created=now, expires=now + 60_000_000, data='{"cents":995}')
+        >>> (row.expires - row.created) / 1e6
+        60.0
+    """
 
     id: str
-    """1 to `limits.DB_STRING_LENGTH` characters, and no zero character."""
+    """The primary key: 1 to 255 characters, none of which is NUL."""
     version: int
-    """Increases with each write. It is also the time of the last write."""
+    """The time of the last write, which increases with every write."""
     created: int
+    """When the record was first written."""
     expires: int
-    """Searches leave the row out from this time on. Others replace or remove it."""
+    """When the row expires. From then on, searches must omit it, and it is replaced or purged."""
     data: str
-    """JSON."""
+    """The record's value as JSON."""
 
 
 class RowWrite(msgspec.Struct, frozen=True):
-    """Replaces the row of an id if it has a version."""
+    """A compare-and-set operation that inserts or replaces one row.
+
+    Example:
+        >>> from microos.db import RowWrite, StoredRow
+        >>> row = StoredRow("o-1", version=1, created=1, expires=2**63 - 1, data='{"cents":995}')
+        >>> insert = RowWrite("orders", row, fields={"cents": 995}, version=0)
+        >>> insert.table, insert.row.id
+        ('orders', 'o-1')
+    """
 
     table: str
+    """The name of the table."""
     row: StoredRow
+    """The new contents of the row."""
     fields: Mapping[str, FieldValue]
-    """The values by which the row is found. It has no value in any other field."""
+    """The values of the row's indexed fields. Any field that isn't listed becomes null."""
     version: int
-    """0: only if there is no row of this id."""
+    """The version that the existing row must have, or 0 if the row must not exist."""
 
 
 class FieldCondition(msgspec.Struct, frozen=True):
-    """A condition on one field. Texts compare by the code points of their characters."""
+    """A predicate on one indexed field. Strings are compared by Unicode code point.
+
+    Example:
+        >>> from microos.db import FieldCondition
+        >>> FieldCondition("cents", "gte", 1000)  # From search(cents__gte=1000).
+        FieldCondition(field='cents', operator='gte', value=1000)
+    """
 
     field: str
+    """The name of the field."""
     operator: str
-    """`eq`, `in`, `lt`, `lte`, `gt` or `gte`."""
+    """One of `eq`, `in`, `lt`, `lte`, `gt` and `gte`."""
     value: Any
-    """A value of the kind of the field. For `in`: a list of them. For `eq` also None: the field has
-    no value."""
+    """A value of the field's kind, or a list of them for `in`. With `eq`, None matches the rows in
+    which the field is null.
+    """
 
 
 class RowQuery(msgspec.Struct, frozen=True):
-    """Selects rows of a table."""
+    """A query that a backend runs against one table.
+
+    Example:
+        >>> from microos.db import FieldCondition, RowQuery
+        >>> by_ann = FieldCondition("customer", "eq", "ann")
+        >>> query = RowQuery(1_767_225_600_000_000, (by_ann,), order="cents", limit=10)
+        >>> [condition.field for condition in query.conditions], query.order
+        (['customer'], 'cents')
+    """
 
     now: int
-    """Rows that expire at this time or earlier are left out."""
+    """The current time in microseconds of Unix time. Rows with `expires <= now` are omitted."""
     conditions: tuple[FieldCondition, ...] = ()
-    """All must be true."""
+    """The conditions, all of which must hold."""
     order: str = ""
-    """Sort by this field, then by id. Rows without a value in it are left out. Empty: by id, or if
-    the database cannot do so, in another order that never changes."""
+    """The field to sort by, with ties broken by id. Rows in which it is null are omitted. If this
+    is empty, sort by id, or in any other stable order if the database can't.
+    """
     reverse: bool = False
-    """Sort both in descending order."""
+    """Whether to sort in descending order."""
     after: tuple[FieldValue | None, str] | None = None
-    """Begin after the row with this value in the field `order`, and this id."""
+    """A keyset cursor: resume after the row with this `order` value and this id."""
     limit: int = 0
-    """Most rows to return. `count` ignores it, and the three fields above."""
+    """The maximum number of rows to return. `count` ignores this and the three fields above."""
 
 
 class DatabaseBackend(Protocol):
-    """One database. Its methods block, and are called in several threads at the same time.
+    """The interface that adapts a database to microos.
 
-    The constructor takes the URL and the number of these threads, and does not connect. It raises
-    an `ImportError` that names the extra if a driver is missing, and a `ValueError` if the URL is
-    wrong.
+    To add a backend, register its class as an entry point in the `microos.db` group, named after
+    the
+    URL scheme. Its methods are blocking and must be thread-safe, because several worker threads
+    call
+    them concurrently.
+
+    The constructor receives the URL and the number of threads, and must not connect yet. It should
+    raise `ValueError` if the URL is invalid, and an `ImportError` that names the extra to install
+    if
+    the driver is missing.
+
+    Example:
+        >>> from microos.db import DatabaseBackend, StoredRow
+        >>> class DictBackend(DatabaseBackend):
+        ...     blocks = False
+        ...     has_transactions = False
+        ...
+        ...     def __init__(self, url: str, threads: int) -> None:
+        ...         self.rows: dict[tuple[str, str], StoredRow] = {}
+        ...
+        ...     def read(self, table: str, id: str) -> StoredRow | None:
+        ...         return self.rows.get((table, id))
+        ...
+        ...     # The other methods are omitted here.
+        >>> print(DictBackend("dict://", 1).read("orders", "o-1"))
+        None
     """
 
     blocks: bool
-    """Whether its methods wait for a disk or a server. If not, the node calls them directly."""
+    """Whether the methods do I/O. If not, the node calls them directly instead of in a thread."""
     has_transactions: bool
-    """Whether it can make several writes, all or none."""
+    """Whether `write` can apply several writes atomically."""
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """Return what an exception means for a write; None if the driver did not raise it.
+        """Classify an exception by what it means for a write.
 
-        `UnavailableError`: Nothing was written, and it may work later. `UncertainError`: The
-        connection was lost, so it may have been written. `RejectedError`: The database refuses it.
+        Args:
+            error: An exception that one of the other methods raised.
+
+        Returns:
+            `UnavailableError` if nothing was written and a retry may succeed, `UncertainError` if
+            the
+            connection was lost and the write may have happened, `RejectedError` if the database
+            rejected
+            the request, or None if the exception didn't come from the driver.
         """
 
     def identify(self, proposed: str) -> str:
-        """Return the id of the database. If it has none yet, store the proposed one atomically."""
+        """Return the database's unique id, atomically storing one if it has none yet.
 
-    def time(self) -> float | None:
-        """Return the present time by the clock of the server, since 1970 [s].
-
-        None: The database uses the clock of this machine.
+        Args:
+            proposed: The id to store in that case.
         """
 
+    def time(self) -> float | None:
+        """Return the server's current Unix time, or None if the database uses the local clock."""
+
     def tables(self) -> Mapping[str, FieldKinds]:
-        """Return the tables that `prepare` has created, with all their fields."""
+        """Return the tables that `prepare` has created, each with all of its indexed fields."""
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
-        """Create a table unless it exists, and add these fields to it, with an index for each.
+        """Create a table if it doesn't exist, and add an indexed column for each field.
 
-        Several nodes may do this at the same time. Rows that exist have no value in a new field.
+        Several nodes may call this concurrently. New fields are null in existing rows.
+
+        Args:
+            table: The name of the table.
+            fields: The kinds of the fields to add, by name.
         """
 
     def read(self, table: str, id: str) -> StoredRow | None:
-        """Return a row, even if it has expired."""
-
-    def write(self, writes: Sequence[RowWrite]) -> bool:
-        """Make all writes, or none if a row does not have the required version.
+        """Return a row, even if it has expired, or None if it doesn't exist.
 
         Args:
-            writes: One, or several of different rows if `has_transactions`.
+            table: The name of the table.
+            id: The primary key of the row.
+        """
+
+    def write(self, writes: Sequence[RowWrite]) -> bool:
+        """Apply all of the writes, or none of them if any row has the wrong version.
+
+        Args:
+            writes: A single write or, if `has_transactions` is true, several to different rows.
 
         Returns:
-            Whether they were made.
+            Whether the writes were applied.
         """
 
     def delete(self, table: str, id: str, version: int) -> bool:
-        """Delete a row if it has a version; return whether it had that."""
+        """Delete a row if it has the expected version, and return whether it did.
+
+        Args:
+            table: The name of the table.
+            id: The primary key of the row.
+            version: The version that the row must have.
+        """
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
-        """Delete rows, whatever their versions are. Only called if `has_transactions`."""
+        """Delete rows regardless of their versions. Only called if `has_transactions` is true.
+
+        Args:
+            table: The name of the table.
+            ids: The primary keys of the rows.
+        """
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
-        """Return the selected rows. Use an index."""
+        """Return the rows that match a query, using an index.
+
+        Args:
+            table: The name of the table.
+            query: The conditions, sort order, cursor and limit.
+        """
 
     def count(self, table: str, query: RowQuery) -> int:
-        """Return the number of selected rows."""
+        """Return the number of rows that match a query.
+
+        Args:
+            table: The name of the table.
+            query: The query, of which only `now` and `conditions` apply.
+        """
 
     def purge(self, table: str, now: int) -> bool:
-        """Delete rows that expire at this time or earlier, at most about a thousand.
+        """Delete a batch of up to about a thousand expired rows.
+
+        Args:
+            table: The name of the table.
+            now: The current time in microseconds of Unix time. Rows with `expires <= now` are
+                deleted.
 
         Returns:
-            Whether there may be more of them.
+            Whether more expired rows may remain.
         """
 
     def close(self) -> None:
-        """Close the connections that are not in use. Calls in progress end normally."""
+        """Close the idle connections. Calls that are in progress finish normally."""
 
 
 ENTRY_POINT_GROUP = "microos.db"
-"""The group of entry points in which other distributions register their backends."""
+"""The entry point group in which other distributions register their backends."""
 
 BUILTIN_BACKENDS = {
     "sqlite": "microos.db._sqlite:SQLiteBackend",
@@ -186,21 +289,21 @@ BUILTIN_BACKENDS = {
     "opensearch": "microos.db._opensearch:OpenSearchBackend",
     "elasticsearch": "microos.db._opensearch:OpenSearchBackend",
 }
-"""The backends of microos, by scheme."""
+"""The backends that ship with microos, by URL scheme."""
 
 
 def open_backend(url: str, threads: int) -> DatabaseBackend:
-    """Return the backend of a database, without connecting to it.
+    """Create the backend for a database URL, without connecting yet.
 
     Args:
-        url: Its scheme selects the backend: `sqlite:///shop.db`. A driver may follow the scheme, as
-            in `postgresql+psycopg://…`.
+        url: A URL whose scheme selects the backend, such as `sqlite:///shop.db`. The scheme may
+            include a driver, as in `postgresql+psycopg://…`.
 
     Raises:
-        ValueError: The URL is wrong, or there is no backend for it.
-        ImportError: Its driver is missing.
+        ValueError: If the URL is invalid, or no backend supports its scheme.
+        ImportError: If the backend's driver isn't installed.
     """
-    from importlib import import_module  # Only nodes that serve a database need them.
+    from importlib import import_module  # Only nodes that serve a database need these.
     from importlib.metadata import entry_points
 
     scheme, colon, _ = url.partition("://")
@@ -212,10 +315,11 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
     else:
         found = {each.name: each for each in entry_points(group=ENTRY_POINT_GROUP)}
         if name not in found:
-            # The URL may contain a password, so it is not shown.
+            # Don't quote the URL, which may contain a password.
+            known = ", ".join(sorted({*BUILTIN_BACKENDS, *found}))
             raise ValueError(
-                "the URL of a database begins with its kind, such as sqlite:///shop.db; found "
-                f"{name or 'none'!r}, and the known kinds are {', '.join(sorted({*BUILTIN_BACKENDS, *found}))}"
+                "a database URL must start with a supported scheme, as in sqlite:///shop.db; got "
+                f"{name or 'none'!r}, and the supported schemes are {known}"
             )
         make = found[name].load()
     backend: DatabaseBackend = make(url, threads)

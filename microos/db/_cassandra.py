@@ -1,14 +1,13 @@
-"""Records in Cassandra 5 or newer, with cassandra-driver.
+"""The backend for Cassandra 5 and later, built on cassandra-driver.
 
-    cassandra://USER:PASSWORD@10.0.0.5,10.0.0.6:9042/shop    "shop" is a keyspace that exists
+    cassandra://USER:PASSWORD@10.0.0.5,10.0.0.6:9042/shop    "shop" is an existing keyspace
     cassandra+tls://…
 
-Writes are lightweight transactions. Each field has a storage-attached index (SAI), which finds
-exact values, and ranges of numbers and times. For other conditions, and to sort, this module reads
-rows and compares them, but at most `READ_MAX` per page.
+Writes are lightweight transactions. Each field has a storage-attached index (SAI), which supports
+equality and ranges of numbers and timestamps. Other conditions and sorting are evaluated on the
+client side, scanning at most `READ_MAX` rows per page.
 
-Unsorted searches return rows in the order in which Cassandra stores them, by the hashes of their
-ids ("tokens").
+Unsorted searches return rows in token order, which is the order of the hashes of their ids.
 """
 
 from __future__ import annotations
@@ -52,19 +51,19 @@ except ImportError as error:
     raise ImportError(missing_extra("the Cassandra backend", "cassandra")) from error
 
 READ_MAX = 10_000
-"""Most rows that a search reads."""
+"""The maximum number of rows that one search may scan."""
 
 FETCH_SIZE = 100
-"""Rows in one answer of the server. Each may have a megabyte."""
+"""The number of rows per page from the server. Each row can be as large as a megabyte."""
 
 PURGE_BATCH_SIZE = 1000
-"""Rows that `purge` deletes together."""
+"""The number of rows that one `purge` deletes."""
 
 INDEX_TIMEOUT = 5.0
-"""Longest wait for an index that is new, or on a server that has just started [s]."""
+"""Seconds to wait for an index to become available after its creation or a server restart."""
 
 STATEMENT_CACHE_SIZE = 1000
-"""Prepared statements that are kept."""
+"""The number of prepared statements to cache."""
 
 TYPES: Mapping[str, FieldKind] = {
     "text": "text",
@@ -73,7 +72,9 @@ TYPES: Mapping[str, FieldKind] = {
     "boolean": "boolean",
     "varint": "time",
 }
-"""The types of columns. Times are in µs since 1970, because `timestamp` has only milliseconds."""
+"""Field kinds by column type. Times are microseconds of Unix time, because `timestamp` only has
+millisecond precision.
+"""
 
 COLUMNS = ("_id", "_version", "_created", "_expires", "_data")
 OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
@@ -86,17 +87,17 @@ COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
 
 
 class _CassandraSession:
-    """A connected session of the driver."""
+    """A driver session with its statement cache and a reference count."""
 
     def __init__(self, session: Any) -> None:
         self.session = session
         self.prepare = lru_cache(STATEMENT_CACHE_SIZE)(session.prepare)
         self.users = 0
-        """Number of calls that use it."""
+        """The number of calls that are using the session."""
 
 
 class CassandraBackend:
-    """A keyspace."""
+    """A database that is stored in one Cassandra keyspace."""
 
     blocks = True
     has_transactions = False
@@ -105,16 +106,16 @@ class CassandraBackend:
         self._address = parse_address(url, 9042, "cassandra+tls")
         self._keyspace = self._address.name
         if not self._keyspace:
-            raise ValueError("the URL of a Cassandra database ends with its keyspace: /NAME")
+            raise ValueError("a Cassandra URL must end with the keyspace: /NAME")
         self._client: _CassandraSession | None = None
         self._connecting = threading.Lock()
-        # Transactions on one row delay each other, up to a timeout.
+        # Serialize writes per row, because contending lightweight transactions can time out.
         self._writing = [threading.Lock() for _ in range(8 * threads)]
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         if isinstance(error, NoHostAvailable):
-            # Writes are not repeated, so none was sent.
+            # Writes are never retried, so this means that none was sent.
             errors = error.errors.values() if isinstance(error.errors, dict) else ()
             refused = any(isinstance(each, driver.AuthenticationFailed) for each in errors)
             return RejectedError if refused else UnavailableError
@@ -145,8 +146,8 @@ class CassandraBackend:
         return f'"{self._keyspace}"."{table}"'
 
     def _create(self, table: str, columns: str) -> None:
-        """Create a table unless it exists."""
-        # With different ids, tables that two nodes create at the same time would conflict.
+        """Create a table if it doesn't exist."""
+        # A deterministic id avoids a schema conflict if two nodes create the table concurrently.
         id = uuid.uuid5(uuid.NAMESPACE_URL, f"microos/{self._keyspace}/{table}")
         self._execute(f"CREATE TABLE IF NOT EXISTS {self._path(table)} ({columns}) WITH id = {id}")
 
@@ -169,7 +170,7 @@ class CassandraBackend:
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         """See `DatabaseBackend`."""
-        # `_ends` is `_expires` of rows with a lifetime. Only these are in its index.
+        # `_ends` mirrors `_expires` only for rows with a TTL, which keeps its index small.
         columns = '"_version" bigint, "_created" bigint, "_expires" bigint, "_ends" bigint'
         self._create(table, f'"_id" text PRIMARY KEY, {columns}, "_data" text')
         types = {kind: name for name, kind in TYPES.items()}
@@ -204,13 +205,13 @@ class CassandraBackend:
                 values = {**dict.fromkeys(known[write.table].columns), **values}
                 del values["_id"]
         if write.version:
-            # The new row has no value in the other columns.
+            # Set the remaining columns to null.
             changes = ", ".join(f'"{name}" = ?' for name in values)
             statement = (
                 f'UPDATE {self._path(write.table)} SET {changes} WHERE "_id" = ? IF "_version" = ?'
             )
             return self._change(statement, row.id, [*values.values(), row.id, write.version])
-        # Cassandra would store a tombstone for each None.
+        # Leave columns unset, because Cassandra would write a tombstone for each null.
         values = {name: UNSET_VALUE if v is None else v for name, v in values.items()}
         places = ", ".join("?" * len(values))
         return self._change(
@@ -226,7 +227,7 @@ class CassandraBackend:
         return self._change(statement, id, [id, version])
 
     def _change(self, statement: str, id: str, values: Sequence[Any]) -> bool:
-        """Execute a lightweight transaction; return whether its condition was true."""
+        """Execute a lightweight transaction, and return whether it was applied."""
         with self._writing[hash(id) % len(self._writing)]:
             return bool(self._execute(statement, values, repeat=False).was_applied)
 
@@ -239,7 +240,7 @@ class CassandraBackend:
         if query.after is not None:
             value, id = query.after
             after = (index_value(value) if query.order else "", id)
-            if query.order:  # Leaves out most rows of earlier pages.
+            if query.order:  # This skips most of the rows on earlier pages.
                 comparison = "lte" if query.reverse else "gte"
                 conditions += (FieldCondition(query.order, comparison, value),)
         select, is_next = heapq.nsmallest, operator.gt
@@ -270,30 +271,30 @@ class CassandraBackend:
     def _rows(
         self, table: str, query: RowQuery, after: str | None = None
     ) -> Iterator[tuple[StoredRow, Any]]:
-        """Yield the selected rows in the order of their tokens, with their values of `order`.
+        """Yield the matching rows in token order, each with its value of the `order` field.
 
         Args:
-            after: Begin after the row with this id.
+            after: The id of the row to resume after.
         """
         selections, others = _split_conditions(query)
         fields = [*(each.field for each in others), query.order or "_id"]
         columns = f'token("_id"), {_names((*COLUMNS, *fields))}'
         together = FETCH_SIZE if others or not query.limit else query.limit
         results = []
-        with self._connected():  # The results read further rows.
+        with self._connected():  # Hold the session, since the results page lazily.
             for where, values in selections:
                 if after is not None:
                     where, values = f'token("_id") > token(?) AND {where}', [after, *values]
                 select = f"SELECT {columns} FROM {self._path(table)}"
                 result = self._execute(f"{select} WHERE {where} ALLOW FILTERING", values, together)
-                results.append(chain(result))  # `merge` needs iterators that do not begin again.
+                results.append(chain(result))  # A result set would restart on each `iter`.
             merged = heapq.merge(*results, key=operator.itemgetter(0))
             for number, (_, *found) in enumerate(merged):
                 if number == READ_MAX:
                     raise RejectedError(
                         f"table {table!r}: Cassandra has no index for this search, and more than "
-                        f"{READ_MAX} records would be read; add a condition with an exact value, "
-                        "or leave out the order"
+                        f"{READ_MAX} records would be scanned; add an equality condition, or omit "
+                        "`order_by`"
                     )
                 row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
                 if all(map(_satisfies, others, compared)):
@@ -301,7 +302,10 @@ class CassandraBackend:
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
-        expired = f'SELECT "_id", "_version" FROM {self._path(table)} WHERE "_ends" <= ? LIMIT {PURGE_BATCH_SIZE}'
+        expired = (
+            f'SELECT "_id", "_version" FROM {self._path(table)} '
+            f'WHERE "_ends" <= ? LIMIT {PURGE_BATCH_SIZE}'
+        )
         rows = list(self._execute(expired, [now]))
         with self._connected() as client:
             delete = client.prepare(
@@ -320,11 +324,11 @@ class CassandraBackend:
         *,
         repeat: bool = True,
     ) -> Any:
-        """Execute a statement; return the result of the driver.
+        """Execute a statement and return the driver's result set.
 
         Args:
-            together: Rows in one answer. The result reads the others later. None: all.
-            repeat: Whether the driver may send it to another server after an error.
+            fetch_size: The number of rows per page, or None to disable paging.
+            retry: Whether the driver may retry on another server after an error.
         """
         deadline = time.monotonic() + INDEX_TIMEOUT
         may_reconnect = self._client is not None
@@ -341,7 +345,7 @@ class CassandraBackend:
             except NoHostAvailable:
                 if not may_reconnect:
                     raise
-                may_reconnect = False  # Writes were not sent, and others can be repeated.
+                may_reconnect = False  # Writes weren't sent, and reads are safe to retry.
             except driver.ReadFailure as error:
                 if "INDEX_NOT_AVAILABLE" not in str(error) or time.monotonic() > deadline:
                     raise
@@ -349,7 +353,7 @@ class CassandraBackend:
 
     @contextmanager
     def _connected(self) -> Iterator[_CassandraSession]:
-        """Use the session. Connect first if necessary."""
+        """Borrow the current session, connecting first if necessary."""
         with self._connecting:
             if self._client is None:
                 self._client = self._connect()
@@ -358,7 +362,7 @@ class CassandraBackend:
         try:
             yield client
         except NoHostAvailable:
-            # The driver would wait before it tries the servers again.
+            # Discard the session, since the driver would back off before it reconnects.
             with self._connecting:
                 if self._client is client:
                     self._client = None
@@ -381,7 +385,7 @@ class CassandraBackend:
             ssl_context=ssl.create_default_context() if self._address.is_encrypted else None,
             execution_profiles={EXEC_PROFILE_DEFAULT: profile},
             protocol_version=5,
-            schema_event_refresh_window=0,  # `write` needs all columns.
+            schema_event_refresh_window=0,  # `write` needs an up-to-date list of columns.
         )
         try:
             return _CassandraSession(cluster.connect())
@@ -397,7 +401,7 @@ class CassandraBackend:
             self._end_unused(client)
 
     def _end_unused(self, client: _CassandraSession) -> None:
-        """Close the connections of a session that no call will use."""
+        """Shut down a session that has been replaced and is no longer in use."""
         if client is not self._client and not client.users:
             client.session.cluster.shutdown()
 
@@ -407,9 +411,9 @@ def _names(columns: Any) -> str:
 
 
 def _split_conditions(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], list[FieldCondition]]:
-    """Return the conditions in CQL, and those that Cassandra cannot decide.
+    """Split a query into CQL WHERE clauses and the conditions to evaluate on the client side.
 
-    The rows are those of all returned statements together.
+    The result of the query is the union of the rows that the clauses select.
     """
     where, values = ['"_expires" > ?'], [query.now]
     others: list[FieldCondition] = []
@@ -436,7 +440,7 @@ def _split_conditions(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], lis
 
 
 def _satisfies(condition: FieldCondition, found: Any) -> bool:
-    """Return whether a stored value fulfils a condition."""
+    """Return whether a stored value satisfies a condition."""
     value = condition.value
     if found is None or value is None:
         return found is value

@@ -1,13 +1,13 @@
-"""One database, as the nodes that serve it use it: checks, conditions, lifetimes and paging.
+"""The backend-independent logic of a database: validation, conditional writes, TTLs and paging.
 
     write ─▶ read the row ─▶ does the condition hold? ─▶ write it if its version is still the same
                  ▲                                            │ no
                  └────────────────────────────────────────────┘
 
-A version is the time of the write, and higher than the version before. So a record that was deleted
-and created again has another version.
+A version is the time of the write, bumped if necessary to exceed the previous version. A record
+that is deleted and recreated therefore doesn't reuse its old versions.
 
-All methods block. They run in worker threads.
+All methods are blocking, and run in worker threads.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ from microos.errors import (
 from microos.event._record import EventRecord
 
 ATTEMPTS = 100
-"""A write is repeated this often if others write the same record at the same time."""
+"""How many times a write is attempted while it keeps losing races for the same record."""
 
 PURGE_BUDGET = 1_000_000
-"""Time after which `purge` leaves the other expired records to its next call [µs]."""
+"""Microseconds after which `purge` leaves any remaining expired records to its next call."""
 
 
 class Database:
     """A database that this node serves.
 
     Args:
-        wall: Returns the time since 1970 [s].
+        wall: Returns the current Unix time.
     """
 
     def __init__(self, name: str, backend: DatabaseBackend, wall: Callable[[], float]) -> None:
@@ -64,22 +64,22 @@ class Database:
     # Reading.
 
     def read(self, schema: TableSchema, id: str) -> StoredRow | None:
-        """Return a record, or None if there is none."""
+        """Return a record, or None if it doesn't exist or has expired."""
         self._table(schema)
         row = self.backend.read(schema.name, id)
         return None if row is None or row.expires <= self.now() else row
 
     def search(self, schema: TableSchema, search: SearchRequest) -> SearchResponse:
-        """Return one page of the selected records.
+        """Return one page of matching records.
 
         Raises:
-            RejectedError: A field is not indexed, or a value does not fit it.
+            RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
         """
         table = self._table(schema)
         if not 0 < search.limit <= limits.DB_PAGE_MAX:
             raise LimitError(
-                f"search in table {schema.name!r}: the limit must be 1 to {limits.DB_PAGE_MAX}, "
-                f"found {search.limit}; read further pages with `after`"
+                f"search in table {schema.name!r}: limit must be 1 to {limits.DB_PAGE_MAX}, got "
+                f"{search.limit}; fetch more pages with `after`"
             )
         order = search.order_by
         if order:
@@ -104,7 +104,7 @@ class Database:
         return SearchResponse(tuple(rows), cursor.decode())
 
     def count(self, schema: TableSchema, where: dict[str, Any]) -> int:
-        """Return the number of records that fulfil the conditions."""
+        """Return the number of records that match the conditions."""
         table = self._table(schema)
         conditions = table.conditions(where)
         if conditions is None:
@@ -123,17 +123,17 @@ class Database:
         ttl: float | None,
         events: Sequence[EventRecord] = (),
     ) -> int:
-        """Write a record; return its new version.
+        """Write a record and return its new version.
 
         Args:
-            data: JSON.
-            version: The record must have it; 0: it must not exist.
-            ttl: Lifetime [s].
-            events: Are published if, and only if, the record is written (`db/_outbox.py`).
+            data: The value as JSON.
+            version: The version that the record must have, or 0 if it must not exist.
+            ttl: Seconds until the record expires.
+            events: Events to publish if and only if the record is written (`db/_outbox.py`).
 
         Raises:
-            ConflictError: `exists`, `absent` or `version`.
-            RejectedError: A value does not fit its field.
+            ConflictError: With the reason `exists`, `absent` or `version`.
+            RejectedError: If a value has the wrong type for its field.
         """
         table = self._table(schema)
         values = table.values(data)
@@ -144,7 +144,7 @@ class Database:
                     f"database {self.name!r} has no transactions, so it cannot store events "
                     "together with a record; write the record, and then publish them"
                 )
-        # Most new records do not exist, so this saves a request.
+        # A record that is being created rarely exists, so skip the initial read.
         found = None if mode == "create" else self.backend.read(schema.name, id)
         for _ in range(ATTEMPTS):
             now = self.now()
@@ -166,10 +166,10 @@ class Database:
         raise self._overloaded(schema, id)
 
     def delete(self, schema: TableSchema, id: str, version: int | None) -> None:
-        """Delete a record, whether or not it exists.
+        """Delete a record if it exists.
 
         Raises:
-            ConflictError: It does not have the required version.
+            ConflictError: If it doesn't have the required version.
         """
         self._table(schema)
         for _ in range(ATTEMPTS):
@@ -182,7 +182,7 @@ class Database:
         raise self._overloaded(schema, id)
 
     def purge(self) -> None:
-        """Remove expired records from the tables that were used, for about a second at most."""
+        """Delete expired records from the tables in use, for about a second at most."""
         end = self.now() + PURGE_BUDGET
         self._forget_changed()
         for name in list(self._tables):
@@ -190,9 +190,10 @@ class Database:
                 pass
 
     def _forget_changed(self) -> None:
-        """Forget the tables that others have changed. Their next use reads them again.
+        """Invalidate the cached schemas that no longer match the database.
 
-        Other nodes may have added fields. A restored copy of the database may lack tables.
+        Other nodes may have added fields, and a database that was restored from a backup may lack
+        tables.
         """
         with self._preparing:
             found = self.backend.tables()
@@ -214,13 +215,13 @@ class Database:
                 raise ConflictError(f"{where}: there is no such record", reason="absent")
         elif mode == "create":
             raise ConflictError(
-                f"{where}: it exists already; use `put` to replace it",
+                f"{where}: the record already exists; use `put` to replace it",
                 reason="exists",
                 version=present.version,
             )
         elif version not in (None, present.version):
             raise ConflictError(
-                f"{where}: it has changed: the required version is {version}, and it has "
+                f"{where}: the record has changed: expected version {version}, got "
                 f"{present.version}; read it again",
                 reason="version",
                 version=present.version,
@@ -228,22 +229,22 @@ class Database:
 
     def _overloaded(self, schema: TableSchema, id: str) -> OverloadedError:
         return OverloadedError(
-            f"table {schema.name!r}, record {id!r}: nothing was written, because others write it "
-            "all the time; write it less often"
+            f"table {schema.name!r}, record {id!r}: nothing was written, because concurrent "
+            "writes kept conflicting; update the record less often"
         )
 
     def now(self) -> int:
-        """Return the time since 1970 [µs]."""
+        """Return the current Unix time in microseconds."""
         return int(self._wall() * 1e6)
 
     # Tables and fields.
 
     def tables(self) -> Mapping[str, FieldKinds]:
-        """Return all tables with their fields."""
+        """Return all tables with their indexed fields."""
         return self.backend.tables()
 
     def _table(self, schema: TableSchema) -> IndexedFields:
-        """Return a table. At its first use, create it, and add its new fields."""
+        """Return a table's indexed fields, creating the table and any new fields on first use."""
         known = self._tables.get(schema.name)
         if known is None or not (schema.fields or {}).items() <= known.kinds.items():
             with self._preparing:
@@ -264,8 +265,8 @@ class Database:
         for name, kind in schema.fields.items():
             if known.get(name, kind) != kind:
                 raise RejectedError(
-                    f"table {schema.name!r}: the field {name!r} contains values of kind "
-                    f"{known[name]}, and this program declares it as {kind}; rename the field"
+                    f"table {schema.name!r}: the field {name!r} is stored as {known[name]}, but "
+                    f"the application declares it as {kind}; rename the field"
                 )
         new = {name: kind for name, kind in schema.fields.items() if name not in known}
         if found is None:
@@ -274,7 +275,7 @@ class Database:
         if len(known) + len(new) > limits.DB_FIELDS:
             raise LimitError(
                 f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
-                "some into an object within the record"
+                "some into a nested object"
             )
         if new or found is None:
             self.backend.prepare(schema.name, new)
@@ -282,7 +283,7 @@ class Database:
 
 
 def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
-    """Raise a RejectedError if two names differ only in case, because some databases ignore it."""
+    """Reject names that differ only in case, because some databases are case-insensitive."""
     names = {name.lower(): name for name in known}
     for name in new:
         other = names.setdefault(name.lower(), name)
@@ -294,20 +295,20 @@ _decode_position: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
 
 
 def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
-    """Return the value and the id in a cursor.
+    """Return the sort value and the id that a cursor encodes.
 
     Raises:
-        RejectedError: It belongs to a search in another order, or it is no cursor.
+        RejectedError: If the cursor is malformed, or comes from a search with a different order.
     """
     try:
         found, value, id = _decode_position(urlsafe_b64decode(cursor))
     except (ValueError, RemoteProtocolError) as error:
         raise RejectedError(
-            f"`after` must be the `next` of an earlier page, found {cursor!r}"
+            f"`after` must be the `next` cursor of an earlier page, got {cursor!r}"
         ) from error
     if found != order:
         raise RejectedError(
-            f"`after` belongs to a search with order_by={found!r}, and this one has {order!r}; "
+            f"`after` belongs to a search with order_by={found!r}, but this one has {order!r}; "
             "use the same order for all pages"
         )
     return value, id

@@ -1,10 +1,10 @@
-"""`node.db`: tables in databases, and the databases that this node serves.
+"""The public API for opening tables and serving databases: `node.db`.
 
     await node.db.serve("shop", "sqlite:///shop.db")                 on one node, or on several
     orders = node.db.table("orders", Order, database="shop")         on any node
 
-A served database is a service named `db.shop`. So its calls are routed, limited, retried and traced
-like any others.
+A served database is an ordinary service, here named `db.shop`, so its calls get the same routing,
+load shedding, retries and tracing as any others.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from microos.service._service import Service
 T = TypeVar("T")
 
 DISCOVERY_TIMEOUT = 1.0
-"""Longest wait until this node knows a database that another one has just begun to serve [s]."""
+"""Seconds to wait for gossip about a database that another node has just started serving."""
 
 THREADS = 8
-"""Requests that a node sends to one database at once, by default."""
+"""The default number of concurrent requests from one node to one database."""
 
 IDEMPOTENT = ("read", "search", "count", "tables")
 
@@ -45,7 +45,7 @@ _tables: Decoder[dict[str, dict[str, FieldKind]]] = Decoder(dict[str, dict[str, 
 
 
 class _DatabaseEndpoint(msgspec.Struct, frozen=True):
-    """An endpoint of a database, as the router needs it."""
+    """The description of a database endpoint that the router needs."""
 
     name: str
     idempotent: bool
@@ -58,18 +58,40 @@ class _DatabaseEndpoint(msgspec.Struct, frozen=True):
 
 
 class ServedBy(msgspec.Struct, frozen=True):
-    """A node that serves a database."""
+    """A database and one of the nodes that serve it, as returned by `Databases.all`.
+
+    Example:
+        >>> await node.db.serve("shop", "sqlite://")
+        >>> (served,) = node.db.all()
+        >>> served.database, served.kind, served.node == node.name
+        ('shop', 'sqlite', True)
+    """
 
     database: str
+    """The name that was passed to `Databases.serve`."""
     kind: str
-    """The scheme of its URL."""
+    """The scheme of the database's URL, such as `postgresql`."""
     node: str
-    """The name of the node."""
+    """The name of the serving node."""
     health: str
+    """The health status of the database's service on that node."""
 
 
 class Databases(Handle):
-    """`node.db`."""
+    """Access to the cluster's databases, available as `node.db`.
+
+    Don't instantiate this class yourself. Cancelling `tables` has no side effects. If you cancel
+    `deregister`, it may still take effect. If you cancel `serve`, this node doesn't serve the
+    database,
+    but can't use the same name again until it restarts.
+
+    Example:
+        >>> await node.db.serve("shop", "sqlite://")
+        >>> stock = node.db.table("stock", int, database="shop")
+        >>> version = await stock.put("book", 3)
+        >>> (await stock.read("book")).value
+        3
+    """
 
     def __init__(
         self,
@@ -81,12 +103,7 @@ class Databases(Handle):
         name: str,
         offer: Callable[[Service], None],
     ) -> None:
-        """Called by microos only.
-
-        Args:
-            name: Of the node.
-            offer: Begins to answer the calls of a service.
-        """
+        """`name` is the name of this node, and `offer` starts serving a service's endpoints."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._discovery = discovery
@@ -103,13 +120,17 @@ class Databases(Handle):
     def table(self, name: str, type: Any = Any, *, database: str) -> Table[Any]: ...
     @any_thread
     def table(self, name: str, type: Any = Any, *, database: str) -> Table[Any]:
-        """Return a handle to a table. No I/O. The first use creates the table if necessary.
+        """Return a handle to a table. This does no I/O; the table is created on first use.
 
         Args:
-            name: Letters, digits and underscores, at most 60. It is also the name in the database.
-            type: Of the records, such as a dataclass or a pydantic model. Default:
-                any. The table must exist then.
-            database: The name under which nodes serve it (`serve`).
+            name: The name of the table in the database: up to 60 letters, digits and underscores,
+                starting with a letter.
+            type: The type of the records, such as a dataclass or a pydantic model. If you omit it,
+                the records are untyped and the table must already exist.
+            database: The name that was passed to `serve`.
+
+        Raises:
+            ValueError: If `name` is invalid.
         """
         require_str("database", database)
         return Table(name, type, partial(self._call, database), self._events)
@@ -123,7 +144,8 @@ class Databases(Handle):
         timeout: float | None,
     ) -> T:
         endpoint = _DatabaseEndpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
-        # A program uses data as its service, also within the call of a user. A command does not.
+        # An application accesses data as its own service, even while it handles a user's call.
+        # Admin operations keep their caller's identity.
         acting = acting_as(None) if actor.get() is None else nullcontext()
         known_by = self._clock.now() + DISCOVERY_TIMEOUT
         try:
@@ -139,7 +161,7 @@ class Databases(Handle):
         except NoMemberError as error:
             known = ", ".join(sorted({each.database for each in self.all()})) or "none"
             raise NoMemberError(
-                f"no node serves the database {database!r}, and the known ones are: {known}; call "
+                f"no node serves the database {database!r} (known databases: {known}); call "
                 f"node.db.serve({database!r}, URL), or start a node with `microos-node --db "
                 f"{database}=URL`",
                 reason=error.reason,
@@ -147,29 +169,29 @@ class Databases(Handle):
         return result
 
     async def serve(self, name: str, url: str, *, threads: int = THREADS) -> None:
-        """Let all nodes use a database through this one, until this node stops.
+        """Make a database available to the whole cluster through this node, until it stops.
 
-            await node.db.serve("shop", "postgresql://shop:{db.shop.password}@10.0.0.5/shop")
-
-        If the database does not answer, this method returns nevertheless. The node tries again
-        every five seconds. Until then, callers get an `UnavailableError` with the reason. The same
-        happens if PostgreSQL or MySQL refuse the password, or do not know the database.
+        This returns even if the database is unreachable, or if PostgreSQL or MySQL rejects the
+        password or the database name. The node then retries every five seconds, and in the meantime
+        callers get an `UnavailableError` that gives the reason.
 
         Args:
-            name: Under which tables name the database: letters, digits, hyphens and underscores, at
-                most 60. Several nodes can serve the same one.
-            url: `sqlite:///FILE`, or another kind (`db/_backend.py`). A path in braces is replaced
-                by its value in the config, such as a secret. If it changes, the node connects
-                again.
-            threads: Requests that this node sends to the database at once. Others wait. The checks
-                use one more connection.
+            name: The name by which `table` refers to the database: up to 60 letters, digits,
+                hyphens and underscores. Several nodes can serve the same database under the same
+                name.
+            url: The connection URL, such as `sqlite:///shop.db`. A config path in braces is
+                replaced by its value, which keeps secrets out of your code:
+                `postgresql://shop:{db.shop.password}@10.0.0.5/shop`. The node reconnects when that
+                value changes.
+            threads: The maximum number of concurrent requests from this node, 8 by default. Further
+                requests queue. Health checks use one additional connection.
 
         Raises:
-            ConflictError: Another node serves another database under this name.
-            RejectedError: The database refuses requests, for example because its file has another
-                format.
-            ValueError: The URL is wrong, or this node already serves the name.
-            ImportError: The driver is missing. The message names the extra.
+            ConflictError: If another node serves a different database under this name.
+            RejectedError: If the database rejects requests, for example because its file has the
+                wrong format.
+            ValueError: If an argument is invalid, or this node already serves `name`.
+            ImportError: If the driver isn't installed. The message names the extra to install.
         """
         from microos.db._service import ServedDatabase, service_of  # Few nodes need it.
 
@@ -177,11 +199,11 @@ class Databases(Handle):
         require_str("url", url)
         require_count("threads", threads)
         if not threads:
-            raise ValueError(f"database {name!r}: threads must be 1 or more, found 0")
+            raise ValueError(f"database {name!r}: threads must be at least 1, got 0")
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,60}", name):
             raise ValueError(
-                "the name of a database has 1 to 60 letters, digits, hyphens and underscores; "
-                f"found {name!r}"
+                "a database name must consist of 1 to 60 letters, digits, hyphens and "
+                "underscores, got {name!r}"
             )
         if name in self._served:
             raise ValueError(f"this node already serves the database {name!r}; use another name")
@@ -199,13 +221,14 @@ class Databases(Handle):
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:
-            # If this node has lost its own database, it must run for `microos db deregister`.
+            # A node that has lost its own database keeps running, so that the operator can run
+            # `microos db deregister`.
             if not (isinstance(error, ConflictError) and error.reason == "version"):
                 del self._served[name]
                 await served.close()
                 raise
         except MicroosError:
-            pass  # The check of the service reports the error, and connects again.
+            pass  # The service's health check reports the error and reconnects.
         self._kernel.shutdown.on_leave(served.close)
         self._kernel.telemetry.add_queues(served.queues)
         self._offer(service)
@@ -213,7 +236,7 @@ class Databases(Handle):
 
     @any_thread
     def all(self) -> tuple[ServedBy, ...]:
-        """Return the known databases, with the nodes that serve them. No I/O."""
+        """Return one entry for each database and node that serves it. This does no I/O."""
         return tuple(
             ServedBy(service.removeprefix("db."), i.labels.get("kind", ""), i.name, i.health)
             for service in self._discovery.services()
@@ -224,14 +247,32 @@ class Databases(Handle):
     async def tables(
         self, database: str, *, timeout: float | None = None
     ) -> dict[str, dict[str, FieldKind]]:
-        """Return the tables of a database, with the kinds of their indexed fields."""
-        return await self._call(database, "tables", _tables, (), timeout)
+        """Return a mapping from a database's table names to the kinds of their indexed fields.
 
-    async def forget(self, name: str, *, timeout: float = 5.0) -> None:
-        """Let nodes serve another database under this name, because the present one is gone.
+        Tables that the caller isn't authorized to read are omitted.
+
+        Args:
+            database: The name that was passed to `serve`.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            RejectedError: A node serves it and its check passes, or no node has ever served it.
+            NoMemberError: If no node serves the database.
+            UnavailableError: If the database is unreachable.
+        """
+        return await self._call(database, "tables", _tables, (), timeout)
+
+    async def deregister(self, name: str, *, timeout: float = 5.0) -> None:
+        """Release the name of a database that has been lost, so that another one can take it.
+
+        The cluster remembers which database each name belongs to, and rejects a node that tries to
+        serve a different one. This removes that association, and doesn't touch any data.
+
+        Args:
+            name: The name that was passed to `serve`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Raises:
+            RejectedError: If a healthy node still serves the database, or if no node ever has.
         """
         from microos.db._service import Assignments, assignments
 
@@ -239,14 +280,14 @@ class Databases(Handle):
         nodes = [instance.name for instance in instances if instance.health != "critical"]
         if nodes:
             raise RejectedError(
-                f"the database {name!r} is not gone: node {nodes[0]!r} serves it; stop that first"
+                f"database {name!r} is still served by node {nodes[0]!r}; stop that node first"
             )
 
         def change(known: Assignments) -> Assignments:
             if name not in known:
                 names = ", ".join(known) or "none"
                 raise RejectedError(
-                    f"no node has ever served the database {name!r}; the known ones are: {names}"
+                    f"no node has ever served the database {name!r} (known databases: {names})"
                 )
             return {other: found for other, found in known.items() if other != name}
 

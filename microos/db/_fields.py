@@ -1,8 +1,9 @@
-"""The indexed fields of a table: values of records, and conditions on them.
+"""Indexed fields: extracting their values from records, and parsing conditions on them.
 
     {"customer": "ann", "total__gte": 10}  ─▶  customer = "ann" and total >= 10
 
-The serving node checks all values, because databases compare values of different kinds differently.
+The serving node type-checks every value, because databases disagree on how values of different
+types compare.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ TYPES: Mapping[FieldKind, Any] = {
     "boolean": bool,
     "time": datetime,
 }
-"""The types of values, as they are decoded."""
+"""The Python type that each kind of field is decoded as."""
 
 COMPARISONS = ("lt", "lte", "gt", "gte")
 
@@ -39,7 +40,7 @@ class IndexedFields:
     def __init__(self, table: str, kinds: FieldKinds) -> None:
         self.kinds = kinds
         self._where = f"table {table!r}"
-        # The names of the attributes do not matter, and so cannot be wrong.
+        # Use generated attribute names, so that any field name is valid.
         attributes = {f"field_{i}": name for i, name in enumerate(kinds)}
         members = [
             (attribute, Any if kinds[name] == "text" else TYPES[kinds[name]] | None, None)
@@ -51,7 +52,7 @@ class IndexedFields:
         """Return the kind of a field.
 
         Raises:
-            RejectedError: It is not indexed.
+            RejectedError: If the field isn't indexed.
         """
         kind = self.kinds.get(field)
         if kind is None:
@@ -62,13 +63,10 @@ class IndexedFields:
         return kind
 
     def values(self, data: str) -> dict[str, FieldValue]:
-        """Return the indexed values of a record, without the fields that have none.
-
-        Args:
-            data: JSON.
+        """Extract the non-null indexed values from a JSON record.
 
         Raises:
-            RejectedError: The record does not fit the fields.
+            RejectedError: If a value has the wrong type for its field.
         """
         if not self.kinds:
             return {}
@@ -76,14 +74,14 @@ class IndexedFields:
             found = msgspec.structs.astuple(self._codec.decode(data.encode(), "json"))
         except InvalidValueError as error:
             raise RejectedError(
-                f"{self._where}: the record does not fit the fields of the table: {error}"
+                f"{self._where}: the record doesn't match the table's schema: {error}"
             ) from error
         values: dict[str, FieldValue] = {}
         for field, value in zip(self.kinds, found, strict=True):
             if self.kinds[field] == "text" and not isinstance(value, str | None):
                 if not isinstance(value, UUID | date):  # These are tagged within a union.
                     raise RejectedError(
-                        f"{self._where}: the record does not fit the fields of the table: "
+                        f"{self._where}: the record doesn't match the table's schema: "
                         f"Expected `str`, got `{type(value).__name__}` - at `$.{field}`"
                     )
                 value = str(value)
@@ -95,13 +93,13 @@ class IndexedFields:
         return values
 
     def conditions(self, where: Mapping[str, Any]) -> tuple[FieldCondition, ...] | None:
-        """Return conditions as backends get them, or None if no record can fulfil them.
+        """Parse search conditions for the backend, or return None if nothing can match them.
 
         Args:
-            where: Values by name of the field, which an operator may follow: `total__gte`.
+            where: The values by field name, each with an optional operator suffix: `total__gte`.
 
         Raises:
-            RejectedError: A field is not indexed, or a value does not fit it.
+            RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
         """
         found: list[FieldCondition] = []
         for name, value in where.items():
@@ -116,8 +114,8 @@ class IndexedFields:
             elif operator == "in" and isinstance(value, list):
                 if len(value) > limits.DB_PAGE_MAX:
                     raise LimitError(
-                        f"{self._where}: {name} has {len(value)} values, and at most "
-                        f"{limits.DB_PAGE_MAX} are allowed; search several times"
+                        f"{self._where}: {name} has {len(value)} values, but the limit is "
+                        f"{limits.DB_PAGE_MAX}; split the search"
                     )
                 if not value:
                     return None
@@ -131,29 +129,30 @@ class IndexedFields:
             else:
                 raise RejectedError(
                     f"{self._where}: {name} is not a valid condition; use {field}, or {field}__ "
-                    f"with {', '.join(COMPARISONS)}, in with a list, or prefix for texts"
+                    f"with {', '.join(COMPARISONS)}, in with a list, or prefix for strings"
                 )
         return tuple(found)
 
     def _searched(self, field: str, value: Any) -> Any:
-        """Return a value of a search as backends get it."""
+        """Validate and normalize a value that a search compares against."""
         kind = self.kinds[field]
         try:
             found = self._indexed(field, msgspec.convert(value, TYPES[kind]))
         except msgspec.ValidationError:
             raise RejectedError(
-                f"{self._where}: the field {field!r} has values of kind {kind}, and the search has "
-                f"a {type(value).__name__}"
+                f"{self._where}: the field {field!r} has values of kind {kind}, but the search "
+                f"passed {type(value).__name__}"
             ) from None
         if isinstance(found, str) and len(found) >= limits.DB_STRING_LENGTH:
             raise LimitError(
-                f"{self._where}: only the first {limits.DB_STRING_LENGTH} characters of {field!r} are "
-                f"indexed; search for a shorter text with {field}__prefix"
+                f"{self._where}: only the first {limits.DB_STRING_LENGTH} characters of {field!r} "
+                "are "
+                f"indexed; search for a shorter string with {field}__prefix"
             )
         return found
 
     def _indexed(self, field: str, value: Any) -> Any:
-        """Return a value as backends get it. Times without a zone are taken for UTC."""
+        """Normalize a value for the backend. Naive datetimes are assumed to be in UTC."""
         if isinstance(value, datetime):
             if value.tzinfo is None:
                 return value.replace(tzinfo=UTC)
@@ -164,18 +163,18 @@ class IndexedFields:
                     f"{self._where}: the field {field!r} has a time outside "
                     "the years 1 to 9999 in UTC; use None for unknown times"
                 ) from error
-        if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch lack infinity.
+        if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch can't store it.
             return copysign(sys.float_info.max, value)
         if isinstance(value, str) and "\0" in value:
             raise RejectedError(
-                f"{self._where}: the field {field!r} has a text with a zero character, which "
+                f"{self._where}: the field {field!r} contains a NUL character, which "
                 "databases cannot index; remove it"
             )
         return value
 
 
 def _after_prefix(prefix: str) -> str:
-    """Return the first text after all that begin with `prefix`; empty if there is none."""
+    """Return the exclusive upper bound of the strings with `prefix`, or "" if there is none."""
     prefix = prefix.rstrip("\U0010ffff")
     if not prefix:
         return ""

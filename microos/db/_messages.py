@@ -1,4 +1,4 @@
-"""The messages between a table handle and the node that serves its database."""
+"""The messages that a table handle exchanges with the node that serves its database."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from microos._base import limits
 from microos.db._backend import FieldKind, StoredRow
 
 NAME = r"^[A-Za-z][A-Za-z0-9_]*(?!\n)$"
-"""Of tables and fields. They become part of SQL statements."""
+"""The pattern for table and field names, which are interpolated into SQL statements."""
 
 Name = Annotated[str, msgspec.Meta(pattern=NAME, max_length=limits.DB_NAME_LENGTH)]
 Id = Annotated[
@@ -19,19 +19,19 @@ Id = Annotated[
 Data = Annotated[str, msgspec.Meta(max_length=limits.DB_DATA_MAX)]
 
 Mode = Literal["create", "update", "put"]
-"""Whether a record must be absent or present before it is written, or neither."""
+"""Whether a write requires the record to be absent, requires it to exist, or accepts either."""
 
 
 class TableSchema(msgspec.Struct, frozen=True, array_like=True):
-    """A table, as a program declares it."""
+    """A table as the application declares it."""
 
     name: Name
     fields: dict[Name, FieldKind] | None = None
-    """None: the table exists, and the program does not know its fields."""
+    """The indexed fields, or None for an untyped handle, whose table must already exist."""
 
 
 class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Selects records. `Table.search` describes the fields, and `where`."""
+    """The arguments of `Table.search`, which documents them."""
 
     where: dict[str, Any] = {}
     order_by: str = ""
@@ -41,8 +41,8 @@ class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SearchResponse(msgspec.Struct, frozen=True, array_like=True):
-    """One page of the selected rows."""
+    """One page of matching rows."""
 
     rows: tuple[StoredRow, ...]
     next: str
-    """Continues the search as `SearchRequest.after`. Empty if there are no more rows."""
+    """The cursor to pass as `SearchRequest.after`, or an empty string on the last page."""

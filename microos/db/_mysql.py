@@ -1,8 +1,8 @@
-"""Records on a MySQL or MariaDB server.
+"""The MySQL and MariaDB backend.
 
     mysql://shop:PASSWORD@10.0.0.5/shop?ssl_ca=ca.pem
 
-The query of the URL contains arguments of `pymysql.connect`.
+The URL's query parameters are passed to `pymysql.connect`.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ try:
 except ImportError as error:
     raise ImportError(missing_extra("the MySQL and MariaDB backend", "mysql")) from error
 
-# Only MariaDB executes the comments `/*M! … */`, and only MySQL those with a version number.
+# Only MariaDB executes `/*M! … */` comments, and only MySQL those with a version number.
 SESSION = (
-    # The default isolation locks the gaps between rows, so that writes of others fail.
+    # The default isolation level takes gap locks, which make concurrent writes fail.
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-    # Double quotes enclose names, as in other databases.
+    # ANSI_QUOTES makes double quotes delimit identifiers, as in the other databases.
     "SET SESSION sql_mode = CONCAT(@@sql_mode, ',ANSI_QUOTES')"
     f", innodb_lock_wait_timeout = {STATEMENT_TIMEOUT}"
     f"/*M! , max_statement_time = {STATEMENT_TIMEOUT}"
     f", idle_transaction_timeout = {IDLE_TIMEOUT} */"
-    # MySQL limits only the idle time of all connections. The pool replaces those that it closes.
+    # MySQL can only limit the idle time of whole connections. The pool replaces closed ones.
     f"/*!80000 , max_execution_time = {STATEMENT_TIMEOUT * 1000}"
     f", wait_timeout = {SILENCE_TIMEOUT} */",
 )
@@ -65,7 +65,7 @@ class MySQLBackend(SQLBackend):
         parts = urlsplit(url)
         try:
             name, port = unquote(parts.path.strip("/")), parts.port or 3306
-        except ValueError:  # Its text may contain a part of the password.
+        except ValueError:  # Its message may contain part of the password.
             name, port = None, 0
         check_url("mysql", name)
         options = {name: _option(value) for name, value in parse_qsl(parts.query)}
@@ -78,7 +78,7 @@ class MySQLBackend(SQLBackend):
             "connect_timeout": CONNECT_TIMEOUT,
             "read_timeout": SILENCE_TIMEOUT,
             "write_timeout": SILENCE_TIMEOUT,
-            # By default, PyMySQL accepts every certificate.
+            # By default, PyMySQL accepts any certificate.
             "ssl_verify_cert": "ssl_ca" in options,
             "ssl_verify_identity": "ssl_ca" in options,
             **options,
@@ -86,7 +86,9 @@ class MySQLBackend(SQLBackend):
         try:
             signature(pymysql.Connection).bind(**self._options)
         except TypeError as error:
-            raise ValueError(f"the URL has an option that PyMySQL does not know: {error}") from None
+            raise ValueError(
+                f"the URL has an option that PyMySQL doesn't support: {error}"
+            ) from None
 
     def _connect(self) -> Any:
         connection = pymysql.connect(autocommit=True, **self._options)
@@ -103,7 +105,7 @@ class MySQLBackend(SQLBackend):
             f'CREATE TABLE "{table}" (_id varchar({limits.DB_STRING_LENGTH}) PRIMARY KEY, '
             "_version bigint NOT NULL, _created bigint NOT NULL, _expires bigint NOT NULL, "
             "_data mediumtext NOT NULL, INDEX (_expires)) ENGINE InnoDB CHARACTER SET utf8mb4 "
-            # These compare code points, and do not ignore spaces at the end.
+            # These collations compare code points and don't ignore trailing spaces.
             "COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */"
         )
 
@@ -115,7 +117,7 @@ class MySQLBackend(SQLBackend):
 
 
 def _option(text: str) -> str | int:
-    """Return an argument of `pymysql.connect`."""
+    """Convert a query parameter to an argument for `pymysql.connect`."""
     if text.isdecimal():
         return int(text)
     return {"true": True, "false": False}.get(text.lower(), text)

@@ -1,12 +1,12 @@
-"""Records in OpenSearch, with opensearch-py.
+"""The OpenSearch backend, built on opensearch-py.
 
-    opensearch://USER:PASSWORD@10.0.0.5,10.0.0.6:9200/shop    with http
-    opensearch+https://…                                      with https
+    opensearch://USER:PASSWORD@10.0.0.5,10.0.0.6:9200/shop    over HTTP
+    opensearch+https://…                                      over HTTPS
 
-The index of a table is named `shop-TABLE`, or `microos-TABLE` if the URL contains no name. The
-client can use Elasticsearch, too, but no test does that.
+Each table is an index called `shop-TABLE`, or `microos-TABLE` if the URL has no name. The client
+can also connect to Elasticsearch, but that is untested.
 
-Searches see all earlier writes, because each refreshes the index first.
+Every search refreshes the index first, so it sees all earlier writes.
 """
 
 from __future__ import annotations
@@ -29,37 +29,37 @@ except ImportError as error:
     raise ImportError(missing_extra("the OpenSearch backend", "opensearch")) from error
 
 PURGE_BATCH_SIZE = 1000
-"""Rows that `purge` deletes together."""
+"""The number of rows that one `purge` deletes."""
 
 ROW = {
-    # OpenSearch cannot sort by `_id`, and allows only 512 bytes there. So `_id` is a hash.
+    # `_id` isn't sortable and is limited to 512 bytes, so it holds a hash and `_key` the real id.
     "_key": {"type": "keyword"},
     "_written": {"type": "long"},
     "_created": {"type": "long"},
     "_expires": {"type": "long"},
     "_data": {"type": "keyword", "index": False, "doc_values": False},
 }
-"""The fields of a row, in the order of `StoredRow`."""
+"""The mappings for the fields of a `StoredRow`, in the same order."""
 
 TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
     "text": {"type": "keyword"},
     "integer": {"type": "long"},
     "float": {"type": "double"},
     "boolean": {"type": "boolean"},
-    # `date` has only milliseconds, and `date_nanos` ends in 2262.
+    # `date` only has millisecond precision, and `date_nanos` ends in 2262.
     "time": {"type": "long", "meta": {"unit": "micros"}},
 }
 
 
 class _QuietConnection(Urllib3HttpConnection):
-    """A connection that logs no errors, because the node reports them."""
+    """A connection that doesn't log failed requests, because the node reports them itself."""
 
     def log_request_fail(self, *arguments: Any, **options: Any) -> None:
         pass
 
 
 class OpenSearchBackend:
-    """The indexes whose names have one beginning."""
+    """A database that consists of the indexes with a common name prefix."""
 
     blocks = True
     has_transactions = False
@@ -70,8 +70,8 @@ class OpenSearchBackend:
         name = address.name or "microos"
         if not re.fullmatch("[a-z][a-z0-9_]*", name):
             raise ValueError(
-                "the name in the URL of an OpenSearch database consists of small letters, digits "
-                f"and underscores, found {name!r}"
+                "the name in an OpenSearch URL must consist of lowercase letters, digits and "
+                "underscores, got {name!r}"
             )
         self._prefix = f"{name}-"
         self._options: dict[str, Any] = {
@@ -80,7 +80,7 @@ class OpenSearchBackend:
             "use_ssl": address.is_encrypted,
             "connection_class": _QuietConnection,
             "maxsize": threads,
-            "max_retries": 0,  # A repeated write would find its own version.
+            "max_retries": 0,  # A retried write would conflict with its own result.
         }
         self._client = Client(**self._options)
 
@@ -110,8 +110,8 @@ class OpenSearchBackend:
         return float(node["timestamp"]) / 1000
 
     def _create(self, index: str, mappings: Mapping[str, Any]) -> None:
-        """Create an index unless it exists."""
-        # With an alias, a write to an index that was deleted does not create another one.
+        """Create an index if it doesn't exist."""
+        # Going through an alias stops a write from recreating an index that was deleted.
         body = {
             "aliases": {index: {}},
             "settings": {"auto_expand_replicas": "0-1"},
@@ -146,7 +146,7 @@ class OpenSearchBackend:
         self._client.indices.put_mapping(index=index, body={"properties": properties})
 
     def _index(self, table: str) -> str:
-        """Return the index of a table. Its name cannot have capital letters."""
+        """Return the name of a table's index, escaping uppercase letters, which it can't have."""
         return self._prefix + re.sub("[A-Z]", lambda letter: f"{letter[0].lower()}-", table)
 
     def read(self, table: str, id: str) -> StoredRow | None:
@@ -155,7 +155,7 @@ class OpenSearchBackend:
         return _row(found) if found else None
 
     def _find(self, table: str, id: str) -> Any:
-        """Return a document with its position in the log of writes, or None."""
+        """Return a document along with its sequence number, or None if it doesn't exist."""
         found = self._client.get(index=self._index(table), id=_hash(id), ignore=404)
         return found if found.get("found") else None
 
@@ -192,7 +192,7 @@ class OpenSearchBackend:
         return bool(result.get("result") == "deleted")
 
     def _position(self, table: str, id: str, version: int) -> dict[str, Any]:
-        """Return the condition that a row still has a version; empty if it has another one."""
+        """Return the concurrency control parameters for a row, or {} if its version differs."""
         found = self._find(table, id)
         if not found or found["_source"]["_written"] != version:
             return {}
@@ -250,7 +250,7 @@ class OpenSearchBackend:
 
     def close(self) -> None:
         """See `DatabaseBackend`."""
-        # urllib3 closes the connections of a client that is not used any more.
+        # urllib3 closes the old client's connections once it is no longer referenced.
         self._client = Client(**self._options)
 
 
@@ -263,7 +263,7 @@ def _row(document: Any) -> StoredRow:
 
 
 def _query_dsl(query: RowQuery) -> dict[str, Any]:
-    """Return the conditions in the query language of OpenSearch."""
+    """Translate a query's conditions into the OpenSearch query DSL."""
     required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
     excluded = []
     for condition in query.conditions:

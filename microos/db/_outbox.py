@@ -1,17 +1,17 @@
-"""Events that are committed together with a record, and published soon afterwards.
+"""The transactional outbox: events that are committed with a record and published shortly after.
 
     write ─▶ one transaction: the record, and a row in `microos_outbox` for each event
                                                     │
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
-If the node fails in between, the next one publishes the same events with the same ids, and their
-topic ignores those that it has. The events of a record keep the order of its versions.
+If the node fails between publishing and deleting, its successor republishes the same events with
+the same ids, and the event log deduplicates them. The events of a record are published in version
+order.
 
 The first write with events creates the table. Listing tables is too expensive for frequent polling,
 so the node that served that write announces it to the others.
 
-A topic at its quota accepts no events. They stay in the table, and those of other topics overtake
-them.
+Events for a topic that is at its quota stay in the table, and those for other topics overtake them.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ from microos.event._record import EventRecord, decode_record
 SCHEMA = TableSchema("microos_outbox", {})
 
 POLL_INTERVAL = 0.2
-"""Time between two looks for new events [s]."""
+"""Seconds between polls for new events."""
 
 SLOW_POLL_INTERVAL = 5.0
 """Seconds between polls while a topic is at its quota or the outbox table doesn't exist."""
 
 REPORT_INTERVAL = 60.0
-"""Time between two reports that a topic is at its quota [s]."""
+"""Seconds between reports that a topic is at its quota."""
 
 WRITE_TIME = 60.0
-"""Every write is committed within this time [s]."""
+"""An upper bound in seconds on how long a write can take to commit."""
 
 _decode = msgspec.json.Decoder(bytes).decode
 
 
 def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterator[RowWrite]:
-    """Yield the writes that store events together with a record."""
+    """Yield the outbox writes to commit together with a record."""
     writer = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
-        # Sorted by time. The id is also that of the event, so it must never be used twice.
+        # Ids sort by time. They double as event ids, so they must never be reused.
         id = f"{row.version:016x}-{writer:016x}-{number}"
         data = msgspec.json.encode(encode(event)).decode()
         yield RowWrite(SCHEMA.name, StoredRow(id, row.version, row.version, NEVER, data), {}, 0)
@@ -65,24 +65,24 @@ async def publish_events(
     events: Events,
     clock: Clock,
 ) -> None:
-    """Publish the events of a database, until cancelled.
+    """Relay events from a database's outbox to the event log, until cancelled.
 
     Args:
         use: Calls a function with the `Database`.
         is_announced: Returns whether a node has announced that the outbox exists.
 
     Raises:
-        LimitError: A topic has been at its quota. The node logs it, and calls this function again.
+        LimitError: If a topic stays at its quota. The node logs this and restarts the relay.
     """
 
     async def publish(records: Sequence[EventRecord]) -> None:
         if records:
             await events._append(records[0].topic, records, TIMEOUT)
-            # One after the other, each would wait behind the requests of users.
+            # Delete in bulk, or each row would queue behind the application's requests.
             ids = [record.id for record in records]
             await use(lambda database: database.backend.remove(SCHEMA.name, ids))
 
-    # The node that created the table may have stopped before its announcement got here.
+    # The node that created the table may have stopped before its announcement arrived.
     list_tables_at = clock.now()
     while not is_announced():
         if clock.now() >= list_tables_at:
@@ -109,7 +109,7 @@ async def publish_events(
                         full[record.topic] = error
         if found.next and records:
             continue
-        # Events of a write that is not committed yet may belong before the next page.
+        # Only move past old pages, since an uncommitted write may still land in a recent one.
         if found.next and found.rows[-1].version < now - WRITE_TIME * 1e6:
             after = found.next
             continue

@@ -1,8 +1,8 @@
-"""Records on a PostgreSQL server.
+"""The PostgreSQL backend.
 
     postgresql://shop:PASSWORD@10.0.0.5/shop?sslmode=verify-full&sslrootcert=ca.pem
 
-This is a connection URI of PostgreSQL, with any of its parameters.
+The URL is a libpq connection URI, and accepts all of its parameters.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ class PostgreSQLBackend(SQLBackend):
     def __init__(self, url: str, threads: int) -> None:
         super().__init__(psycopg, threads)
         options: dict[str, Any] = {"dbname": None}
-        with suppress(psycopg.Error):  # Its text may contain a part of the password.
+        with suppress(psycopg.Error):  # Its message may contain part of the password.
             options = {"dbname": "", **conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")}
         check_url("postgresql", options["dbname"])
         self._options: dict[str, Any] = {
             "connect_timeout": CONNECT_TIMEOUT,
             "tcp_user_timeout": SILENCE_TIMEOUT * 1000,
-            # While a statement runs, only these notice a lost server. Linux waits for two hours.
+            # Only keepalives detect a dead server during a query, and Linux defaults to two hours.
             "keepalives_idle": 10,
             "keepalives_interval": 10,
             **options,
@@ -70,9 +70,9 @@ class PostgreSQLBackend(SQLBackend):
         ).fetchone()
         assert found is not None
         if found[-1] == connection.info.backend_pid:
-            # Otherwise, a pooler such as PgBouncer may use several connections to the server. Each
-            # would know other prepared statements.
-            connection.prepare_threshold = sys.maxsize  # `_execute` decides.
+            # A matching pid rules out a pooler such as PgBouncer, which would spread our statements
+            # over server connections that don't share prepared statements.
+            connection.prepare_threshold = sys.maxsize  # Only prepare when `_execute` asks.
         return connection
 
     def _execute(
@@ -88,7 +88,7 @@ class PostgreSQLBackend(SQLBackend):
             f'CREATE TABLE "{table}" (_id text COLLATE "C" PRIMARY KEY, _version bigint NOT NULL, '
             "_created bigint NOT NULL, _expires bigint NOT NULL, _data text NOT NULL)"
         )
-        # Rows without a lifetime do not use it.
+        # A partial index, which leaves out the rows without a TTL.
         yield f'CREATE INDEX ON "{table}" (_expires) WHERE _expires < {NEVER}'
 
     def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:

@@ -1,16 +1,16 @@
-"""A database, as a node serves it: connections, calls of other nodes, and health.
+"""The serving side of a database: connections, RPC endpoints and health checks.
 
     call ─▶ handler ─▶ worker thread ─▶ `Database` ─▶ backend
 
-The node checks the database every five seconds. While it does not answer, the service is critical,
-so callers use another node. The check also connects again after a secret in the URL has changed.
-It has a thread and a connection of its own, so it does not wait for slow requests.
+The node checks the database every five seconds. While the check fails, the service is critical and
+callers fail over to another node. The check also reconnects when a secret in the URL has changed.
+It has its own thread and connection, so that it never queues behind slow requests.
 
-All nodes use the clock of the database. So a node whose own clock is ahead does not remove records
-that have not expired.
+All nodes use the database's clock, so a node whose own clock runs fast doesn't expire records
+early.
 
-All nodes that serve a database under one name must use the same one. Its id is in the config of the
-cluster, so a node with another database is refused.
+Every node that serves a given name must connect to the same database. The database's id is recorded
+in the cluster config, and a node that finds a different id is rejected.
 """
 
 from __future__ import annotations
@@ -54,37 +54,37 @@ R = TypeVar("R")
 
 CHECK_INTERVAL = 5.0
 CHECK_TIMEOUT = 5.0
-"""[s]"""
+"""Seconds that one health check may take."""
 
 CLAIM_TIMEOUT = 5.0
-"""Longest wait for the config [s]."""
+"""Seconds to wait for a read or write of the cluster config."""
 
 IN_BRACES = r"\{([^{}]+)\}"
 
 
 class DatabaseAssignment(msgspec.Struct, frozen=True):
-    """The database that has a name in this cluster."""
+    """The database that a name belongs to in this cluster."""
 
     id: str
     node: str
-    """The name of the first node that has served it."""
+    """The name of the first node that served it."""
 
 
 Assignments = dict[str, DatabaseAssignment]
 
 
 def assignments(config: Config) -> Value[Assignments]:
-    """Return the databases of the cluster by name, as a document of the config."""
+    """Return the config document that maps database names to their assignments."""
     return config.value("databases", Assignments, namespace="microos")
 
 
 class ServedDatabase:
-    """A database that this node serves.
+    """The connection and health state of a database that this node serves.
 
     Args:
         node: The name of this node.
-        url: Names in braces are replaced by values of the config.
-        threads: Most requests at once. Others wait.
+        url: A template in which config paths in braces are replaced by their values.
+        threads: The maximum number of concurrent requests.
     """
 
     def __init__(
@@ -111,27 +111,30 @@ class ServedDatabase:
         self._workers = DatabaseThreadPool(threads)
         self._checks = DatabaseThreadPool(1)
         self._url = ""
-        """The one in use, with its secrets."""
+        """The URL in use, with its secrets filled in."""
         self._config_values: list[str] = []
-        """Those in the URL."""
+        """The config values that were substituted into the URL, to be redacted from errors."""
         self._database: Database | None = None
-        """None until the URL is complete."""
+        """None until all the placeholders in the URL can be resolved."""
         self._timer_origin: float | None = None
-        """Time since 1970 at which the timer of this node was 0, by the clock of the database [s].
-        None: the database uses the clock of this machine."""
+        """The offset that converts this node's timer to Unix time on the database's clock, or None
+        if the database uses the local clock.
+        """
         self._id = ""
-        """Of the database; empty until it has answered."""
-        self._fault: MicroosError | None = UnavailableError("it has not answered yet")
-        """Why the database may not be used. A failure of the server does not count."""
+        """The id of the database, or an empty string until it has responded."""
+        self._fault: MicroosError | None = UnavailableError("it has not responded yet")
+        """Why the database must not be used: it is unverified, or the wrong one. A later outage
+        doesn't set this.
+        """
         self._has_used_outbox = False
 
     async def use(self, function: Callable[[Database], R], *, writes: bool = False) -> R:
-        """Call a function that uses the database.
+        """Call `function` with the database, in a worker thread if the backend blocks.
 
         Raises:
-            UnavailableError: The database does not answer, or may not be used. Nothing was written.
-            UncertainError: The connection was lost while the function wrote.
-            RejectedError: The database refuses it.
+            UnavailableError: If the database is unreachable or unverified. Nothing was written.
+            UncertainError: If the connection was lost during a write.
+            RejectedError: If the database rejected the request.
         """
         if self._fault is not None:
             raise UnavailableError(
@@ -168,7 +171,7 @@ class ServedDatabase:
             raise kind(text) from error
 
     def _without_secrets(self, text: str) -> str:
-        """Return the first line of a driver's message. Some drivers repeat the URL."""
+        """Return the first line of a driver's message, redacted because it may quote the URL."""
         text = text.strip().partition("\n")[0].rstrip(".")
         password = urlsplit(self._url).password or ""
         for secret in (*self._config_values, unquote(password), password):
@@ -178,10 +181,10 @@ class ServedDatabase:
     # Health.
 
     async def check(self) -> None:
-        """Connect again if necessary, and remove expired records.
+        """Run the health check, which reconnects if necessary and purges expired records.
 
         Raises:
-            MicroosError: The database cannot be used now.
+            MicroosError: If the database is currently unusable.
         """
         before = self._id
         database = await self.connect()
@@ -190,11 +193,11 @@ class ServedDatabase:
         await self._run(database, Database.purge, self._checks)
 
     async def connect(self) -> Database:
-        """Make sure that the database can be used, and that it is the right one.
+        """Connect to the database, and verify that it is the one assigned to this name.
 
         Raises:
-            ConflictError: Other nodes serve another database under this name.
-            MicroosError: It cannot be used now.
+            ConflictError: If the name belongs to a different database.
+            MicroosError: If the database is currently unusable.
         """
         try:
             database = await self._opened()
@@ -209,13 +212,13 @@ class ServedDatabase:
         return database
 
     def _identify(self, proposed: str, database: Database) -> str:
-        """Return the id of a database, and read its clock."""
+        """Return the database's id, and synchronize with its clock."""
         id, time = database.backend.identify(proposed), database.backend.time()
         self._timer_origin = None if time is None else time - self._kernel.runtime.clock.timer()
         return id
 
     def _time(self) -> float:
-        """Return the time since 1970 by the clock of the database [s]."""
+        """Return the current Unix time according to the database's clock."""
         clock = self._kernel.runtime.clock
         return clock.wall() if self._timer_origin is None else self._timer_origin + clock.timer()
 
@@ -227,17 +230,17 @@ class ServedDatabase:
         self._discovery.announce(self.service, labels=labels)
 
     def announce_outbox(self) -> None:
-        """Tell the node that publishes this database's events that the outbox exists."""
+        """Announce that the outbox table exists, so that the node relaying it starts to poll."""
         if not self._has_used_outbox:
             self._has_used_outbox = True
             self.announce()
 
     def is_outbox_announced(self) -> bool:
-        """Return whether any node has called `announce_outbox`. No I/O."""
+        """Return whether any node has called `announce_outbox`. This does no I/O."""
         return any("outbox" in each.labels for each in self._discovery.instances(self.service))
 
     async def run_outbox(self, events: Events) -> None:
-        """Publish events, and resign during an outage only if another node can take over.
+        """Relay the outbox, and resign during an outage only if another node can take over.
 
         A leader task that fails backs off for up to a minute, which would delay the first events
         after the outage. The health check reports the outage itself.
@@ -255,7 +258,7 @@ class ServedDatabase:
             await clock.sleep_until(clock.now() + OUTBOX_INTERVAL)
 
     async def _opened(self) -> Database:
-        """Return the database. Open it again if a secret in its URL has changed."""
+        """Return the database, reopening it if a secret in its URL has changed."""
         paths = re.findall(IN_BRACES, self._template)
         if any(self._config.get(path) is None for path in paths):
             # This node may not have caught up with the config.
@@ -264,7 +267,8 @@ class ServedDatabase:
         if None in values:
             path = paths[values.index(None)]
             raise UnavailableError(
-                f"database {self.name!r}: its URL needs the config {path!r}, which is not set; "
+                f"database {self.name!r}: its URL refers to the config value {path!r}, which is "
+                "not set; "
                 f"run `microos config set {path} VALUE --text --secret`",
                 reason="storage",
             )
@@ -272,7 +276,7 @@ class ServedDatabase:
         for path, value in zip(paths, values, strict=True):
             url = url.replace(f"{{{path}}}", quote(str(value), safe=""))
         if before is None or url != self._url:
-            # Importing a driver takes up to seconds.
+            # Importing a driver can take seconds, so keep it off the event loop.
             backend = await self._kernel.runtime.work(partial(open_backend, url, self._threads + 1))
             self._url, self._config_values = url, [str(value) for value in values]
             self._database = Database(self.name, backend, self._time)
@@ -285,8 +289,8 @@ class ServedDatabase:
         """Assign the name to the database with this id, unless it belongs to another one.
 
         Args:
-            is_kept: It is not in the memory of this process. So after a restart it is the same one,
-                unless its file is missing or its server is another one.
+            is_persistent: Whether the database outlives this process. If so, a different id after a
+                restart means that its file is missing or that the server was replaced.
         """
         known = self._assignments.current.get(self.name)
         if known is not None and known.id == id:
@@ -295,7 +299,7 @@ class ServedDatabase:
         def change(known: Assignments) -> Assignments:
             found = known.get(self.name)
             if found is not None and found.id == id:
-                return known  # Another node was faster.
+                return known  # Another node got there first.
             if found is not None:
                 others = [
                     instance.name
@@ -304,11 +308,12 @@ class ServedDatabase:
                 ]
                 node = (others or [found.node])[0]
                 if is_kept or node != self._node:
-                    than = "before" if node == self._node else f"that of node {node!r}"
+                    than = "before" if node == self._node else f"on node {node!r}"
                     raise ConflictError(
-                        f"node {self._node!r} cannot serve the database {self.name!r}: it is "
-                        f"another one than {than}; use the same URL or another name. If the other "
-                        f"database is gone for good, run `microos db deregister {self.name}`",
+                        f"node {self._node!r} cannot serve the database {self.name!r}: its URL "
+                        f"points to a different database than {than}; use the same URL or another "
+                        "name. If the other database is permanently lost, run `microos db "
+                        f"deregister {self.name}`",
                         reason="version" if node == self._node else "exists",
                     )
             return {**known, self.name: DatabaseAssignment(id, self._node)}
@@ -316,34 +321,34 @@ class ServedDatabase:
         await self._assignments.update(change, timeout=CLAIM_TIMEOUT)
 
     def queues(self) -> tuple[QueueStatistics, ...]:
-        """Return the state of the queue for `node.statistics()`."""
+        """Return the request queue's statistics for `node.statistics()`."""
         return (self._workers.statistics(self.service),)
 
     async def close(self) -> None:
-        """Close the connections."""
+        """Close the database connections."""
         if self._database is not None:
             await self._run(self._database, lambda old: old.backend.close(), self._checks)
 
 
 class DatabaseService(Service):
-    """The service of a database. Its handlers run in the node's own thread."""
+    """The service that exposes a database. Its handlers run in the node's thread."""
 
     _is_reserved = True
     _passes_errors_through = True
 
 
 def service_of(served: ServedDatabase, events: Events) -> Service:
-    """Return the service that answers the calls of table handles.
+    """Build the service that table handles call.
 
     Args:
-        publish_events: Runs on one of the nodes that serve the database (`db/_outbox.py`).
+        events: Where the service's leader task publishes the outbox (`db/_outbox.py`).
     """
-    # Its endpoints are internal, because their schemas would make the record of the node long.
-    # The rules about data protect them, so those about calls need not.
+    # The endpoints are internal because their schemas would bloat the node's member record, and
+    # public because they are authorized per table rather than per endpoint.
     service = DatabaseService(served.service)
 
     def require(resource: str) -> None:
-        """Raise an UnauthorizedError unless the caller may do something with data."""
+        """Raise `UnauthorizedError` unless the caller may access `resource`."""
         if served.access.guards_data:
             call = current_call()
             served.access.check(resource, call.caller, call.identity)
@@ -359,8 +364,8 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
         require(f"db.write/{served.name}.{schema.name}")
         if schema.name == OUTBOX.name:
             raise RejectedError(
-                f"table {schema.name!r} contains events that will be published, so programs cannot "
-                "write it; pass `publish` when you write a record"
+                f"table {schema.name!r} is the event outbox and can't be written directly; pass "
+                "`publish` when you write a record"
             )
 
     @service.rpc(idempotent=True, internal=True, public=True)
@@ -383,7 +388,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
         found = await served.use(Database.tables)
         return {name: dict(fields) for name, fields in found.items() if may_read(name)}
 
-    # A write may replace a later one if it is repeated, so it is not idempotent.
+    # This isn't idempotent, because a retry could overwrite a later write.
 
     @service.rpc(internal=True, public=True)
     async def write(
@@ -413,7 +418,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
         await served.use(lambda database: database.delete(schema, id, if_version), writes=True)
 
     @service.check(every=CHECK_INTERVAL, timeout=CHECK_TIMEOUT)
-    async def answers() -> None:
+    async def connection() -> None:
         await served.check()
 
     @service.leader_task

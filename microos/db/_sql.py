@@ -1,7 +1,7 @@
-"""Records in databases with SQL. `db/_sqlite.py`, `db/_postgresql.py` and `db/_mysql.py` use this.
+"""The shared base of the SQL backends: `db/_sqlite.py`, `db/_postgresql.py` and `db/_mysql.py`.
 
-A table has a column for each field, and an index on it and the id. `_data` contains the record as
-JSON.
+A table has one column per indexed field, each with a composite index on that column and the id. The
+`_data` column holds the whole record as JSON.
 """
 
 from __future__ import annotations
@@ -26,82 +26,83 @@ from microos.db._backend import (
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 CONNECT_TIMEOUT = 5
-"""Of servers [s]."""
+"""Seconds to wait for a connection to a server."""
 
 STATEMENT_TIMEOUT = 30
-"""A server ends statements that take longer, except changes of tables [s]."""
+"""Seconds after which the server aborts a statement. Schema changes are exempt."""
 
 IDLE_TIMEOUT = 5
-"""A server ends a transaction if its node sends nothing for this time [s].
+"""Seconds after which the server aborts an idle transaction.
 
-Otherwise, a node that is suspended or cut off would keep its locks, and others would wait."""
+Otherwise a suspended or partitioned node would hold on to its locks and block other writers.
+"""
 
 SILENCE_TIMEOUT = 40
-"""A connection is closed if the server does not answer for this time [s]."""
+"""Seconds without a response after which a connection is closed."""
 
 CONNECTION_MAX_AGE = 200.0
-"""A connection to a server is replaced after this time, because firewalls forget idle ones [s]."""
+"""Seconds after which a connection is recycled, because firewalls silently drop idle ones."""
 
 PURGE_BATCH_SIZE = 900
-"""Rows that `purge` deletes together. Old versions of SQLite accept 999 values."""
+"""The number of rows that one `purge` deletes. Old SQLite versions allow only 999 parameters."""
 
 DATABASE = "_database"
-"""The table that contains the id of the database."""
+"""The table that stores the id of the database."""
 
 COLUMNS = "_id, _version, _created, _expires, _data"
 OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
 
 
 class _VersionMismatchError(Exception):
-    """A row does not have the required version."""
+    """A row doesn't have the required version."""
 
 
 class _UncertainCommitError(Exception):
-    """It is unknown whether a transaction was committed."""
+    """A transaction may or may not have been committed."""
 
 
 class SQLBackend:
-    """A database with SQL. Subclasses contain what differs.
+    """A backend for any SQL database. Subclasses supply the dialect.
 
     Args:
-        driver: A module with the interface of PEP 249.
-        connections: Most connections at once.
+        driver: A DB-API 2.0 (PEP 249) module.
+        connections: The size of the connection pool.
     """
 
     blocks = True
     has_transactions = True
 
     _types: Mapping[FieldKind, tuple[str, str]]
-    """For each kind, the type as the database lists it, and the rest of the declaration."""
+    """For each field kind, the column type as the catalog lists it, and any modifiers."""
     _list_columns: str
-    """A statement that returns table, name and type of all columns, in their order."""
+    """A query that returns the table, name and type of every column, in column order."""
     _read_time: str
-    """A statement that returns the time since 1970 [s]."""
+    """A query that returns the current Unix time."""
     _begin = "BEGIN"
     _lifetime = CONNECTION_MAX_AGE
 
     def __init__(self, driver: Any, connections: int) -> None:
         self._driver: Any = driver
         self._no_table: type[Exception] = driver.ProgrammingError
-        """Raised if a table does not exist."""
+        """The exception that the driver raises for a missing table."""
         self._connections = connections
         self._idle = self._new_pool()
 
     # Connections.
 
     def _connect(self) -> Any:
-        """Return a new connection of the driver, which commits each statement by itself."""
+        """Open a new driver connection in autocommit mode."""
         raise NotImplementedError
 
     def _socket(self, connection: Any) -> int | None:
-        """Return the file descriptor of a connection to a server, or None if it is closed."""
+        """Return the file descriptor of a connection's socket, or None if it is closed."""
         raise NotImplementedError
 
     def _is_open(self, connection: Any) -> bool:
-        """Return whether an idle connection can be used.
+        """Return whether an idle connection is still usable.
 
-        If the server has closed it, its socket has data to read. A ping would take as long as
-        reading a record.
+        If the server has closed it, the socket is readable. Checking that avoids a ping, which
+        would cost as much as reading a record.
         """
         socket = self._socket(connection)
         if socket is None:
@@ -111,7 +112,7 @@ class SQLBackend:
         return not poll.poll(0)
 
     def _new_pool(self) -> LifoQueue[tuple[Any, float]]:
-        """Return a pool of connections, with the time when each must be replaced."""
+        """Return an empty connection pool, whose slots pair a connection with its expiry."""
         pool = LifoQueue[tuple[Any, float]]()
         for _ in range(self._connections):
             pool.put((None, math.inf))
@@ -119,7 +120,7 @@ class SQLBackend:
 
     @contextmanager
     def _cursor(self) -> Iterator[Any]:
-        """Use a connection in this thread alone."""
+        """Check out a connection for this thread, and yield a cursor on it."""
         pool = self._idle
         connection, end = pool.get()
         try:
@@ -131,7 +132,7 @@ class SQLBackend:
             with closing(connection.cursor()) as cursor:
                 yield cursor
         finally:
-            if connection is not None and pool is not self._idle:  # `close` was called meanwhile.
+            if connection is not None and pool is not self._idle:  # `close` has retired this pool.
                 connection.close()
                 connection = None
             pool.put((connection, end))
@@ -147,27 +148,27 @@ class SQLBackend:
                 except self._driver.Error as error:
                     raise _UncertainCommitError(str(error)) from error
             except BaseException:
-                with suppress(self._driver.Error):  # The connection may be lost.
+                with suppress(self._driver.Error):  # The connection may have been lost.
                     cursor.execute("ROLLBACK")
                 raise
 
     def _execute(
         self, cursor: Any, statement: str, values: Sequence[Any], *, prepare: bool = False
     ) -> None:
-        """Execute a statement that has a `?` for each value.
+        """Execute a statement that uses `?` placeholders.
 
         Args:
-            prepare: The same plan suits all values, so the server may keep it.
+            prepare: Whether one query plan suits all values, so that the server may cache it.
         """
         cursor.execute(statement.replace("?", "%s"), values)
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `DatabaseBackend`. Writes are transactions, so only a commit is uncertain."""
+        """See `DatabaseBackend`. Writes are transactional, so only a commit can be uncertain."""
         if isinstance(error, _UncertainCommitError):
             return UncertainError
         driver = self._driver
         temporary = (driver.OperationalError, driver.InterfaceError, driver.InternalError)
-        if isinstance(error, (*temporary, OSError)):  # A certificate may be missing.
+        if isinstance(error, (*temporary, OSError)):  # OSError: a certificate may be missing.
             return UnavailableError
         return RejectedError if isinstance(error, driver.Error) else None
 
@@ -189,7 +190,7 @@ class SQLBackend:
             self.prepare(DATABASE, {})
             row = None
         if row is None:
-            # Another node may be faster.
+            # Another node may win the race, so read the id back.
             self.write([RowWrite(DATABASE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
             row = self.read(DATABASE, "id")
             assert row is not None
@@ -239,14 +240,14 @@ class SQLBackend:
             except self._driver.Error:
                 if self._tables().get(table) == known:
                     raise
-                # Another node has changed the table at the same time.
+                # Another node changed the table concurrently, so start over.
 
     def _creation(self, table: str) -> Iterator[str]:
-        """Yield the statements that create a table without fields."""
+        """Yield the statements that create a table with no indexed fields."""
         raise NotImplementedError
 
     def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
-        """Yield the statements that add columns, given with their types, and their indexes."""
+        """Yield the statements that add indexed columns, given their SQL types by name."""
         raise NotImplementedError
 
     # Rows.
@@ -271,7 +272,7 @@ class SQLBackend:
 
     def _write(self, cursor: Any, write: RowWrite) -> None:
         row = write.row
-        # The new row has no value in columns that other nodes have added meanwhile.
+        # Delete and reinsert, which clears any columns that other nodes have since added.
         if write.version and not self._delete(cursor, write.table, row.id, write.version):
             raise _VersionMismatchError
         names = "".join(f', "{name}"' for name in write.fields)
@@ -308,7 +309,7 @@ class SQLBackend:
         if query.after is not None:
             value, id = query.after
             if query.order:
-                # MySQL uses an index for the first condition, and PostgreSQL for the second one.
+                # MySQL uses the index for the first condition, and PostgreSQL for the second.
                 where += f" AND {field} {sign}= ? AND ({field}, _id) {sign} (?, ?)"
                 values += [value, value, id]
             else:
@@ -329,7 +330,7 @@ class SQLBackend:
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
-        # The first condition selects the partial index of SQLite and PostgreSQL.
+        # The first condition lets SQLite and PostgreSQL use the partial index.
         expired = f'FROM "{table}" WHERE _expires < {NEVER} AND _expires <= ?'
         with self._transaction() as cursor:
             self._execute(cursor, f"SELECT _id {expired} LIMIT {PURGE_BATCH_SIZE}", (now,))
@@ -342,12 +343,11 @@ class SQLBackend:
 
 
 def _placeholders(values: Sequence[Any]) -> str:
-    """Return the marks of parameters for these values."""
     return ", ".join("?" * len(values))
 
 
 def _where(conditions: Sequence[FieldCondition], now: int) -> tuple[str, list[Any]]:
-    """Return the conditions as SQL, and the values of its parameters."""
+    """Return a WHERE clause for the conditions, along with its parameters."""
     parts, values = ["_expires > ?"], [now]
     for condition in conditions:
         field, value = f'"{condition.field}"', condition.value
@@ -363,18 +363,18 @@ def _where(conditions: Sequence[FieldCondition], now: int) -> tuple[str, list[An
 
 
 def check_url(kind: str, name: str | None) -> None:
-    """Check the URL of a server.
+    """Validate the database name that was parsed from a server URL.
 
     Args:
-        name: The database in the URL. None: the URL cannot be parsed.
+        name: The database name, or None if the URL couldn't be parsed.
 
     Raises:
-        ValueError: The URL is wrong. The message does not contain it, because of its password.
+        ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
-    # A password with a slash ends the host too early.
+    # An unescaped slash in the password ends the host early, leaving an "@" in the name.
     if not name or "@" in name:
-        fault = "no database" if name == "" else "another form or an unknown option"
+        fault = "no database" if name == "" else "a different form or an unknown option"
         raise ValueError(
-            f"expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE, and the URL has {fault}; write "
-            "special characters of the password as %XX"
+            f"expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE, but the URL has {fault}; "
+            "percent-encode any special characters in the password"
         )

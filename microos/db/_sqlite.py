@@ -1,10 +1,10 @@
-"""Records in SQLite, with the module of the standard library.
+"""The SQLite backend, built on the standard library's `sqlite3` module.
 
     sqlite:///shop.db          a file, relative to the working directory
     sqlite:////var/lib/shop.db
-    sqlite://                  the memory of this process, for tests
+    sqlite://                  an in-memory database, for tests
 
-`SELECT _data->>'$.customer' FROM orders` works in every SQLite program.
+Any SQLite client can query the records: `SELECT _data->>'$.customer' FROM orders`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from microos.db._sql import SQLBackend
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 BUSY_TIMEOUT = 5.0
-"""Longest wait while another process writes [s]."""
+"""Seconds to wait while another process holds the write lock."""
 
 
 class SQLiteBackend(SQLBackend):
-    """A database in a file or in memory."""
+    """A SQLite database in a file or in memory."""
 
-    # SQLite stores times as texts.
+    # SQLite stores timestamps as strings.
     _types: Mapping[FieldKind, tuple[str, str]] = {
         "text": ("TEXT", ""),
         "integer": ("INTEGER", ""),
@@ -41,7 +41,7 @@ class SQLiteBackend(SQLBackend):
         "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c "
         "WHERE t.type = 'table' ORDER BY t.name, c.cid"
     )
-    # A transaction that first reads, and then writes, would fail if another one writes meanwhile.
+    # A deferred transaction would fail to upgrade to a write if another one wrote after its read.
     _begin = "BEGIN IMMEDIATE"
     _lifetime = math.inf
 
@@ -49,12 +49,12 @@ class SQLiteBackend(SQLBackend):
         path = url.removeprefix("sqlite://")
         if path and (not path.startswith("/") or path == "/"):
             raise ValueError(
-                f"expected sqlite:///FILE with three slashes, or sqlite:// for the memory; "
-                f"found {url!r}"
+                "expected sqlite:///FILE with three slashes, or sqlite:// for an in-memory "
+                f"database, got {url!r}"
             )
         self._path = path.removeprefix("/") or ":memory:"
         self.blocks = self._path != ":memory:"
-        # Each database in memory exists only in its own connection.
+        # An in-memory database is private to its connection, so there can only be one.
         super().__init__(sqlite3, threads if self.blocks else 1)
         self._no_table = sqlite3.OperationalError
         self._writing = threading.Lock()
@@ -66,16 +66,16 @@ class SQLiteBackend(SQLBackend):
             connection = sqlite3.connect(
                 self._path, BUSY_TIMEOUT, isolation_level=None, check_same_thread=False
             )
-            # Then reading never waits for writing.
+            # In WAL mode, readers never wait for writers.
             connection.execute("PRAGMA journal_mode = WAL")
         except sqlite3.Error as error:
             raise type(error)(f"cannot open {os.path.abspath(self._path)!r}: {error}") from error
         return connection
 
     def identify(self, proposed: str) -> str:
-        """See `DatabaseBackend`. Notice a file that was deleted or replaced."""
+        """See `DatabaseBackend`. This also detects a file that was deleted or replaced."""
         if self._present_file() != self._file:
-            self.close()  # Open connections would use the old file for ever.
+            self.close()  # Open connections would keep using the old file.
         id = super().identify(proposed)
         self._file = self._present_file()
         return id
@@ -92,7 +92,7 @@ class SQLiteBackend(SQLBackend):
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Cursor]:
-        # Connections that wait for SQLite poll in no order, so some would wait for seconds.
+        # SQLite's busy handler polls without any fairness, which would starve some writers.
         with self._writing, super()._transaction() as cursor:
             yield cursor
 
@@ -110,8 +110,8 @@ class SQLiteBackend(SQLBackend):
         cursor.execute(statement, [_to_sqlite(value) for value in values])
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `DatabaseBackend`. A transaction that has failed is always rolled back."""
-        # A wrong statement is an `OperationalError`, like a full disk.
+        """See `DatabaseBackend`. A failed transaction is always rolled back."""
+        # An invalid statement raises `OperationalError`, just as a full disk does.
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_ERROR:
             return RejectedError
         kind = super().meaning_of(error)
@@ -122,7 +122,7 @@ class SQLiteBackend(SQLBackend):
             f'CREATE TABLE "{table}" (_id TEXT PRIMARY KEY, _version INTEGER, _created INTEGER, '
             "_expires INTEGER, _data TEXT)"
         )
-        # Rows without a lifetime do not use it.
+        # A partial index, which leaves out the rows without a TTL.
         yield f'CREATE INDEX "{table}._expires" ON "{table}" (_expires) WHERE _expires < {NEVER}'
 
     def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
@@ -132,7 +132,7 @@ class SQLiteBackend(SQLBackend):
 
 
 def _to_sqlite(value: Any) -> Any:
-    """Return a value as SQLite stores it. Times are texts that sort correctly."""
+    """Convert a value for SQLite. Timestamps become strings that sort chronologically."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=None).isoformat(" ", "microseconds")
     return value

@@ -1,10 +1,10 @@
-"""A table: records of one type, by id.
+"""Table handles, which read and write typed records by id.
 
     orders = node.db.table("orders", Order, database="shop")
     await orders.create("o-1", Order(customer="ann", total=12))
-    found = await orders.search(customer="ann", total__gte=10, order_by="total")
+    page = await orders.search(customer="ann", total__gte=10, order_by="total")
 
-The handle encodes records as JSON, and sends its calls to a node that serves the database.
+A handle encodes records as JSON and sends its calls to a node that serves the database.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from microos.kv._iterators import Scan
 T = TypeVar("T")
 
 Call = Callable[..., Any]
-"""Calls an endpoint of the database: (function, decoder of the result, arguments, timeout)."""
+"""Calls a database endpoint, given its name, a result decoder, the arguments and a timeout."""
 
 _row: Decoder[StoredRow | None] = Decoder(StoredRow | None)
 _integer: Decoder[int] = Decoder(int)
@@ -45,37 +45,80 @@ _found: Decoder[SearchResponse] = Decoder(SearchResponse)
 
 
 class Record(msgspec.Struct, Generic[T], frozen=True):
-    """A value with its id, version and times [s since 1970]."""
+    """A value that was read from a table, along with its id, version and timestamps.
+
+    Example:
+        >>> await node.db.serve("shop", "sqlite://")
+        >>> stock = node.db.table("stock", int, database="shop")
+        >>> version = await stock.put("book", 3)
+        >>> record = await stock.read("book")
+        >>> record.id, record.value, record.version == version, record.expires
+        ('book', 3, True, None)
+    """
 
     id: str
+    """The primary key."""
     value: T
+    """The decoded value."""
     version: int
-    """Increases with each write."""
+    """A number that increases with every write. Pass it as `if_version` for a conditional write."""
     created: float
+    """When the record was created, in Unix time."""
     updated: float
+    """When the record was last written, in Unix time."""
     expires: float | None
-    """None: it stays until it is deleted."""
+    """When the record expires, in Unix time, or None if it has no TTL."""
 
 
 class Page(list[Record[T]]):
-    """The records that a search has returned."""
+    """One page of search results: a list of `Record` objects with a cursor for the next page.
+
+    Example:
+        >>> await node.db.serve("shop", "sqlite://")
+        >>> stock = node.db.table("stock", int, database="shop")
+        >>> for item in ("book", "mug", "pen"):
+        ...     version = await stock.put(item, 3)
+        >>> page = await stock.search(limit=2)
+        >>> [record.id for record in page]
+        ['book', 'mug']
+        >>> [record.id for record in await stock.search(limit=2, after=page.next)]
+        ['pen']
+    """
 
     next: str = ""
-    """Pass it as `after` to get the next page. Empty if there are no more records."""
+    """The cursor to pass as `after` to get the next page, or an empty string on the last page."""
     unreadable: Mapping[str, RejectedError] = MappingProxyType({})
-    """The errors of selected records that are not of the table's type, by id. The list lacks these
-    records."""
+    """The decoding errors of matching records that aren't of the table's type, by id. These records
+    are omitted from the list.
+    """
 
 
 class Table(Handle, Generic[T]):
-    """A handle to a table. Made by `node.db.table`."""
+    """A handle to a database table whose records all have the same type.
+
+    Don't instantiate this class; call `Databases.table`. Reads can be cancelled without side
+    effects,
+    but a cancelled write may still be applied.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> @dataclass
+        ... class Order:
+        ...     customer: str
+        ...     cents: int
+        >>> await node.db.serve("shop", "sqlite://")
+        >>> orders = node.db.table("orders", Order, database="shop")
+        >>> version = await orders.create("o-1", Order("ann", 995))
+        >>> [record.value for record in await orders.search(customer="ann", cents__gte=500)]
+        [Order(customer='ann', cents=995)]
+    """
 
     def __init__(self, name: str, type: Any, call: Call, events: Events) -> None:
-        require_str("the name of a table", name)
+        require_str("a table name", name)
         if not _is_name(name):
             raise ValueError(
-                f"the name of a table has 1 to {limits.DB_NAME_LENGTH} letters, digits and "
-                f"underscores, and begins with a letter; found {name!r}"
+                f"a table name must consist of 1 to {limits.DB_NAME_LENGTH} letters, digits and "
+                f"underscores, and start with a letter, got {name!r}"
             )
         self.name = name
         """The name of the table."""
@@ -92,16 +135,16 @@ class Table(Handle, Generic[T]):
 
     @in_caller
     async def read(self, id: str, *, timeout: float | None = None) -> Record[T] | None:
-        """Return a record, or None if there is none.
+        """Return the record with the given id, or None if it doesn't exist.
 
         Args:
-            id: 1 to 255 characters.
-            timeout: Default: the node's `rpc.timeout` [s].
+            id: The primary key, 1 to 255 characters long.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            NoMemberError: No node serves the database.
-            UnavailableError: The database does not answer.
-            RejectedError: The stored record is not of this table's type.
+            NoMemberError: If no node serves the database.
+            UnavailableError: If the database is unreachable.
+            RejectedError: If the stored record is not of this table's type.
         """
         row = await in_node(self._call("read", _row, (self._schema, _check_id(id)), timeout))
         return None if row is None else self._record(row)
@@ -117,32 +160,34 @@ class Table(Handle, Generic[T]):
         timeout: float | None = None,
         **where: Any,
     ) -> Page[T]:
-        """Return the records that fulfil all conditions.
+        """Return a page of the records that match all of the given conditions.
 
-            await orders.search(customer="ann", placed__gte=monday, order_by="placed", limit=50)
-
-        | condition | true if the field |
+        | Condition | Matches if the field |
         |---|---|
-        | `customer="ann"` | has this value; None: has no value |
-        | `customer__in=["ann", "bob"]` | has one of up to 100 values |
-        | `customer__prefix="an"` | is a text that begins so |
-        | `total__lt=5`, `__lte`, `__gt`, `__gte` | is less, at most, greater, at least |
+        | `customer="ann"` | equals the value, or is null if you pass None |
+        | `customer__in=["ann", "bob"]` | equals one of up to 100 values |
+        | `customer__prefix="an"` | is a string with this prefix |
+        | `total__lt=5`, `__lte`, `__gt`, `__gte` | is <, <=, > or >= the value |
 
-        The fields are those of the table's type that contain a text, a number, a boolean or a time,
-        by their names or aliases. All are indexed. Only the first 255 characters of a text are.
-        For a field with the name of another argument, such as `limit`, write `limit__in=[5]`.
+        Every string, number, boolean and datetime field of the table's type is indexed, and you can
+        refer to it by name or by alias. Only the first 255 characters of a string are indexed. If a
+        field has the same name as a parameter, such as `limit`, write `limit__in=[5]`.
 
         Args:
-            order_by: Sort by this field, then by id. Records without a value in it are left out.
-                Default: by id. Some databases cannot do that, and use another fixed order.
-            reverse: Return the largest values first.
-            limit: Most records to return, 1 to 100. There may be fewer if they are long.
-            after: The `next` of the page before. All pages together have each record once that
-                existed all the time and did not change its place.
+            order_by: The field to sort by, with ties broken by id. Records in which it is null are
+                omitted. By default, records are sorted by id, or in another stable order if the
+                database can't do that.
+            reverse: If true, sort in descending order.
+            limit: The maximum page size, from 1 to 100. Defaults to 10. A page of large records may
+                be shorter.
+            after: The `next` cursor of the previous page. Paging returns each record exactly once,
+                provided that it existed throughout and didn't move in the sort order.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
+            **where: The conditions, as described above.
 
         Raises:
-            RejectedError: A field is not indexed, or a value does not fit it.
-            NoMemberError, UnavailableError: As `read`.
+            RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
+            NoMemberError, UnavailableError: As for `read`.
         """
         search = SearchRequest(self._conditions(where), self._key(order_by), reverse, after, limit)
         found = await in_node(self._call("search", _found, (self._schema, search), timeout))
@@ -164,9 +209,16 @@ class Table(Handle, Generic[T]):
         timeout: float | None = None,
         **where: Any,
     ) -> Scan[str, T]:
-        """Return an async iterator over (id, value) of all records that `search` would find.
+        """Return an async iterator over the `(id, value)` pairs of all matching records.
 
-        If some are not of the table's type, it raises a `RejectedError` after the others.
+        If some records are not of the table's type, the iterator yields all the others first and
+        then raises `RejectedError`.
+
+        Args:
+            order_by: The field to sort by, as for `search`. Defaults to the id.
+            reverse: If true, sort in descending order.
+            timeout: Seconds to wait for each page. Defaults to the `rpc.timeout` setting.
+            **where: The conditions, as for `search`.
         """
         conditions = self._conditions(where)
 
@@ -181,7 +233,15 @@ class Table(Handle, Generic[T]):
 
     @in_caller
     async def count(self, *, timeout: float | None = None, **where: Any) -> int:
-        """Return the number of records that fulfil the conditions of a `search`."""
+        """Return the number of records that match all of the given conditions.
+
+        Args:
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
+            **where: The conditions, as for `search`.
+
+        Raises:
+            RejectedError, NoMemberError, UnavailableError: As for `search`.
+        """
         arguments = (self._schema, self._conditions(where))
         count: int = await in_node(self._call("count", _integer, arguments, timeout))
         return count
@@ -198,22 +258,24 @@ class Table(Handle, Generic[T]):
         publish: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Write a new record; return its version.
+        """Insert a new record and return its version.
 
         Args:
-            id: 1 to 255 characters.
-            value: At most 1 MiB as JSON.
-            ttl: Lifetime of the record [s]. Default: until it is deleted.
-            publish: Events by topic, such as `{"order.placed": order}`. The database commits them
-                together with the record. So they are published soon, if and only if it is written.
-                Their key is the id of the record. Needs a database with transactions.
-            timeout: Default: the node's `rpc.timeout` [s].
+            id: The primary key, 1 to 255 characters long.
+            value: A value of the table's type, at most 1 MiB when encoded as JSON.
+            ttl: Seconds until the record expires. By default it never does.
+            publish: Events to publish through the transactional outbox, as a mapping from topics to
+                values, such as `{"order.placed": order}`. They are committed together with the
+                record, so they are published if and only if it is written. Their key is `id`.
+                Requires a database with transactions.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            ConflictError: It exists already (`exists`).
-            NoMemberError, UnavailableError: Nothing was written.
-            UncertainError: It may have been written.
-            TypeError: The value is not of the table's type.
+            ConflictError: If the record already exists (reason `exists`).
+            NoMemberError, UnavailableError: If the database is unreachable, so nothing was written.
+            UncertainError: If the record may or may not have been written.
+            LimitError: If `value` is too large.
+            TypeError: If `value` is not of the table's type.
         """
         return await self._write("create", id, value, None, ttl, publish, timeout)
 
@@ -228,10 +290,20 @@ class Table(Handle, Generic[T]):
         publish: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Replace a record; return its new version. Arguments and errors are those of `put`.
+        """Replace an existing record and return its new version.
+
+        Args:
+            id: The primary key, 1 to 255 characters long.
+            value: A value of the table's type, at most 1 MiB when encoded as JSON.
+            if_version: If given, write only if the record still has this version.
+            ttl: Seconds until the record expires. By default it never does, even if it had a TTL.
+            publish: Events to commit together with the record, as for `create`.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            ConflictError: There is no such record (`absent`), or it has another version.
+            ConflictError: If the record doesn't exist (reason `absent`) or has a different version
+                (reason `version`).
+            NoMemberError, UnavailableError, UncertainError, LimitError, TypeError: As for `create`.
         """
         return await self._write("update", id, value, if_version, ttl, publish, timeout)
 
@@ -246,29 +318,51 @@ class Table(Handle, Generic[T]):
         publish: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Write a record, whether or not it exists; return its new version.
+        """Insert or replace a record, and return its new version.
+
+        For optimistic concurrency control, read the record, write it back with `if_version`, and
+        start over if that raises `ConflictError`.
 
         Args:
-            if_version: Write only if the record has this version, or with 0 if there is none. To
-                change a record safely, read it, write it with its version, and repeat both after a
-                `ConflictError`.
-            ttl: Lifetime of the record [s]. Default: until it is deleted.
-            publish: Events by topic, as for `create`.
+            id: The primary key, 1 to 255 characters long.
+            value: A value of the table's type, at most 1 MiB when encoded as JSON.
+            if_version: If given, write only if the record has this version. Pass 0 to require that
+                it doesn't exist.
+            ttl: Seconds until the record expires. By default it never does, even if it had a TTL.
+            publish: Events to commit together with the record, as for `create`.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            ConflictError: The record has another version (`version`), or none (`absent`).
-            NoMemberError, UnavailableError, UncertainError, TypeError: As `create`.
+            ConflictError: If you passed `if_version`, and the record has a different version
+                (reason `version`) or doesn't exist (reason `absent`).
+            NoMemberError, UnavailableError, UncertainError, LimitError, TypeError: As for `create`.
+
+        Example:
+            >>> await node.db.serve("shop", "sqlite://")
+            >>> stock = node.db.table("stock", int, database="shop")
+            >>> first = await stock.put("book", 3)
+            >>> second = await stock.put("book", 2, if_version=first)
+            >>> try:
+            ...     await stock.put("book", 1, if_version=first)
+            ... except microos.ConflictError as error:
+            ...     print(error.reason)
+            version
         """
         return await self._write("put", id, value, if_version, ttl, publish, timeout)
 
     async def delete(
         self, id: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
-        """Delete a record, whether or not it exists.
+        """Delete a record. Unless you pass `if_version`, it is not an error if it doesn't exist.
+
+        Args:
+            id: The primary key, 1 to 255 characters long.
+            if_version: If given, delete the record only if it has this version.
+            timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            ConflictError: It does not have the version `if_version`.
-            NoMemberError, UnavailableError, UncertainError: As `create`.
+            ConflictError: If the record doesn't have the version `if_version`.
+            NoMemberError, UnavailableError, UncertainError: As for `create`.
         """
         await self._call("delete", _nothing, (self._schema, _check_id(id), if_version), timeout)
 
@@ -285,7 +379,7 @@ class Table(Handle, Generic[T]):
         if ttl is not None:
             require_seconds("ttl", ttl)
             if not ttl > 0.0:
-                raise ValueError(f"table {self.name!r}: ttl must be above 0 s, found {ttl}")
+                raise ValueError(f"table {self.name!r}: ttl must be positive, got {ttl}")
         data = self._encoded(id, value)
         events = [self._event(topic, each, id) for topic, each in (publish or {}).items()]
         arguments = (self._schema, _check_id(id), data, mode, if_version, ttl, events)
@@ -300,24 +394,24 @@ class Table(Handle, Generic[T]):
     # Encoding.
 
     def _key(self, name: str) -> str:
-        """Return the name of a field in JSON records. An operator may follow it."""
+        """Translate a field name to its JSON key, keeping any operator suffix."""
         field, separator, operator = (name, "", "") if name in self._keys else name.rpartition("__")
         return self._keys.get(field, field) + separator + operator
 
     def _conditions(self, where: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values of search conditions in the form that they have in JSON records."""
+        """Convert search conditions to the keys and values that JSON records use."""
         return {
             self._key(name): msgspec.json.decode(UNTYPED.render(v, name))
             for name, v in where.items()
         }
 
     def _encoded(self, id: str, value: T) -> str:
-        """Return a value as JSON, after checking that this table can read it."""
+        """Encode a value as JSON, checking that this table will be able to decode it."""
         data = self._codec.encode(value, f"table {self.name!r}, record {id!r}", "json")
         if len(data) > limits.DB_DATA_MAX:
             raise LimitError(
-                f"table {self.name!r}, record {id!r}: it has {len(data)} bytes as JSON, and at "
-                f"most {limits.DB_DATA_MAX} are allowed; split it over several records"
+                f"table {self.name!r}, record {id!r}: the value is {len(data)} bytes as JSON, but "
+                f"the limit is {limits.DB_DATA_MAX}; split it over several records"
             )
         return data.decode()
 
@@ -326,20 +420,20 @@ class Table(Handle, Generic[T]):
             value = self._codec.decode(row.data.encode(), "json")
         except InvalidValueError as error:
             raise RejectedError(
-                f"table {self.name!r}, record {row.id!r}: it is not a valid "
+                f"table {self.name!r}, record {row.id!r}: the stored value is not a valid "
                 f"{type_name(self._codec.hint)}: {error}; use the type it was written with, and "
-                "give later fields a default"
+                "give new fields a default"
             ) from error
         expires = None if row.expires == NEVER else row.expires / 1e6
         return Record(row.id, value, row.version, row.created / 1e6, row.version / 1e6, expires)
 
 
 def _check_id(id: str) -> str:
-    require_str("the id of a record", id)
+    require_str("a record id", id)
     if not 0 < len(id) <= limits.DB_STRING_LENGTH or "\0" in id:
         raise ValueError(
-            f"the id of a record has 1 to {limits.DB_STRING_LENGTH} characters and no zero character, "
-            f"found {id!r}"
+            f"a record id must have 1 to {limits.DB_STRING_LENGTH} characters and no NUL "
+            f"character, got {id!r}"
         )
     return id
 
@@ -349,7 +443,7 @@ def _is_name(name: str) -> bool:
 
 
 def fields_of(codec: Codec[Any]) -> dict[str, FieldKind]:
-    """Return the fields of a type by which records can be found, by their names in JSON."""
+    """Return the kinds of a type's indexable fields, by JSON key."""
     fields: dict[str, FieldKind] = {}
     match members_of(codec.shape):
         case [Shape(kind="record") as record]:
@@ -361,7 +455,7 @@ def fields_of(codec: Codec[Any]) -> dict[str, FieldKind]:
 
 
 def _kinds_of(shape: Shape) -> Iterator[FieldKind | None]:
-    """Yield the kinds of a type's values, or None for those that cannot be indexed."""
+    """Yield the field kinds that a type's values can have, with None for unindexable ones."""
     classes = [shape.cls]
     if shape.kind == "custom":  # Such as AwareDatetime, EmailStr or HttpUrl.
         from microos._values.pydantic_support import json_format

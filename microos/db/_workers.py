@@ -1,11 +1,12 @@
-"""Threads that run functions which block.
+"""A low-latency thread pool for blocking database calls.
 
-    run ─▶ waiting ─▶ thread ─┬─▶ pipe ─▶ the first task that waits
+    run ─▶ waiting ─▶ thread ─┬─▶ pipe ─▶ the first waiting task
               ▲               └─▶ trio ─▶ the other tasks
               └─ next function ┘
 
-`trio.to_thread` takes longer than a read of SQLite. Here, a thread passes on the result and takes
-the next function. The pipe saves a turn of the event loop, so a single request is faster.
+The overhead of `trio.to_thread` exceeds the cost of a SQLite read. Here, a thread hands back its
+result and goes straight on to the next function. Signaling through a pipe saves an iteration of the
+event loop, which speeds up a lone request.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ R = TypeVar("R")
 
 
 class _DatabaseJob:
-    """A function, and its result or its exception once it is done."""
+    """A function to run, and eventually its result or exception."""
 
     __slots__ = ("error", "function", "has_ended", "noticed", "result")
 
@@ -36,43 +37,43 @@ class _DatabaseJob:
         self.function = function
         self.has_ended = False
         self.noticed = trio.Event()
-        """Set in the event loop after the end, unless the pipe reports it."""
+        """Set in the event loop when the job has ended, unless the pipe signals that instead."""
         self.result: Any = None
         self.error: Exception | None = None
 
 
 class DatabaseThreadPool:
-    """Runs functions in a limited number of threads."""
+    """Runs blocking functions in a bounded number of threads."""
 
     def __init__(self, threads: int) -> None:
         self._threads = threads
         self._running = 0
-        """Number of threads."""
+        """The number of threads that are running."""
         self._waiting: deque[_DatabaseJob] = deque()
         self._abandoned = 0
-        """Functions whose callers timed out or were cancelled before they started."""
+        """The number of jobs whose callers timed out or were cancelled before they started."""
         self._changing = threading.Lock()
-        """Held to add a function, and to end a thread because there is none."""
+        """Keeps a thread from exiting on an empty queue while a job is being added."""
         self._first: _DatabaseJob | None = None
-        """The one whose end the pipe reports."""
+        """The job whose completion is signaled through the pipe."""
         self._output, self._input = os.pipe()
         for end in (self._output, self._input):
             weakref.finalize(self, os.close, end)
 
     @property
     def waiting(self) -> int:
-        """Number of functions that have not begun."""
+        """The number of jobs that haven't started yet."""
         return len(self._waiting)
 
     def statistics(self, name: str) -> QueueStatistics:
-        """Return the functions that run or wait, as a queue with this name."""
+        """Report the running and waiting jobs as a queue called `name`."""
         size = self._running + self.waiting
         return QueueStatistics(name, size, self._threads, "wait", self._abandoned)
 
     async def run(self, function: Callable[[], R]) -> R:
-        """Run a function in a thread; return its result.
+        """Run a function in a worker thread and return its result.
 
-        If the caller is cancelled, the function either does not begin, or runs to its end.
+        If the caller is cancelled, the function either never starts or runs to completion.
         """
         job = _DatabaseJob(function)
         if self._first is None:
@@ -92,7 +93,7 @@ class DatabaseThreadPool:
             if self._first is job:
                 self._first = None
             if not job.has_ended:
-                with suppress(ValueError):  # It has begun.
+                with suppress(ValueError):  # It has already started.
                     self._waiting.remove(job)
                     self._abandoned += 1
         if job.error is not None:
@@ -101,7 +102,7 @@ class DatabaseThreadPool:
         return result
 
     async def _wait_first(self, job: _DatabaseJob) -> None:
-        while not job.has_ended:  # The pipe may report an earlier one that was cancelled.
+        while not job.has_ended:  # The pipe may signal an earlier job that was cancelled.
             await trio.lowlevel.wait_readable(self._output)
             os.read(self._output, 100)
 
@@ -113,12 +114,12 @@ class DatabaseThreadPool:
             with self._changing:
                 self._running -= 1
             raise OverloadedError(
-                "this process cannot start another thread for a database; raise its limit of "
-                "threads, or try again later"
+                "cannot start another database thread; raise the process's thread limit, or try "
+                "again later"
             ) from error
 
     def _run_waiting(self, token: trio.lowlevel.TrioToken) -> None:
-        """Run functions until none is waiting. Called in a thread."""
+        """Run jobs until the queue is empty. This is the body of each worker thread."""
         while True:
             with self._changing:
                 if not self._waiting:

@@ -406,7 +406,10 @@ class MessageBus:
             self._overloaded.pop(name, None)
         elif name not in self._overloaded:
             self._overloaded[name] = None
-            reason = f"{name} is overloaded and is rejecting messages; speed it up, or add a subscriber to its group"
+            reason = (
+                f"{name} is overloaded and is rejecting messages; speed it up, or add a subscriber "
+                "to its group"
+            )
             self.failed(envelope, reason)
         return has_room
 

@@ -243,13 +243,13 @@ def test_another_database_of_the_same_name_is_refused() -> None:
         other = (first + 1) % 3
 
         with pytest.raises(RejectedError, match="is not gone"):
-            await cluster[other].db.forget("foo")
+            await cluster[other].db.deregister("foo")
         with pytest.raises(RejectedError, match=r"'fo'; the known ones are: foo"):
-            await cluster[other].db.forget("fo")
+            await cluster[other].db.deregister("fo")
         await cluster.stop(first)
         with pytest.raises(ConflictError, match="microos db deregister foo"):
             await cluster[other].db.serve("foo", "sqlite://")
-        await cluster[other].db.forget("foo")
+        await cluster[other].db.deregister("foo")
         await cluster[other].db.serve("foo", "sqlite://")
 
     run_cluster(scenario, 3, seed=4)

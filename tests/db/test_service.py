@@ -29,7 +29,7 @@ async def test_another_file_is_refused_until_the_name_was_freed(
         await becomes("critical")
         with pytest.raises(UnavailableError, match="another one than before"):
             await orders.count()
-        await node.db.forget("shop")
+        await node.db.deregister("shop")
         await becomes("passing")
         assert await orders.count() == 0
 
@@ -46,7 +46,7 @@ async def test_another_file_is_refused_until_the_name_was_freed(
 
             await orders.create("o-1", {})
             with pytest.raises(RejectedError, match="is not gone"):
-                await node.db.forget("shop")
+                await node.db.deregister("shop")
             file.unlink()
             await replace()
 

@@ -72,7 +72,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
         return create(table)
 
     monkeypatch.setattr(backend, "_connect", connection)
-    monkeypatch.setattr(backend, "_creation", creation)
+    monkeypatch.setattr(backend, "_create_table", creation)
     database = Database("shop", backend, time.time)
 
     def read() -> None:

@@ -219,7 +219,7 @@ CANARIES = (
         name="keeps-a-lock-that-nobody-waits-for",
         breaks="A waiter that gives up stays in the queue and gets the lock later.",
         module="microos.sync._lock",
-        text="            if self._asked:\n",
+        text="            if self._is_submitted:\n",
         replacement="            if False:\n",
         scenario="nodes",
         dies=("liveness sync.abandoned",),
@@ -704,9 +704,9 @@ CANARIES = (
         name="lets-readers-overtake-a-writer",
         breaks="Shared requests are granted first, so an exclusive one may wait for ever.",
         module="microos.sync._machine",
-        text="            me, waiter = next(iter(lock.waiters.items()))\n",
+        text="            claimant, waiter = next(iter(lock.waiters.items()))\n",
         replacement=(
-            "            me, waiter = max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
+            "            claimant, waiter = max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
         ),
         scenario="shared_locks",
         dies=("safety sync.fifo",),

@@ -228,7 +228,7 @@ async def delete(
 )
 async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
     """Let nodes serve another database as DATABASE, because the present one is gone for good."""
-    await node.db.forget(database, timeout=timeout)
+    await node.db.deregister(database, timeout=timeout)
     return DatabaseDeregistered(database)
 
 
