@@ -117,8 +117,8 @@ class CassandraBackend:
         if isinstance(error, NoHostAvailable):
             # Writes are never retried, so this means that none was sent.
             errors = error.errors.values() if isinstance(error.errors, dict) else ()
-            refused = any(isinstance(each, driver.AuthenticationFailed) for each in errors)
-            return RejectedError if refused else UnavailableError
+            denied = any(isinstance(each, driver.AuthenticationFailed) for each in errors)
+            return RejectedError if denied else UnavailableError
         if isinstance(error, driver.RequestValidationException | driver.AuthenticationFailed):
             return RejectedError
         if isinstance(error, driver.Unavailable | driver.UnresolvableContactPoints):
@@ -183,7 +183,7 @@ class CassandraBackend:
 
     def read(self, table: str, id: str) -> StoredRow | None:
         """See `DatabaseBackend`."""
-        statement = f'SELECT {_names(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
+        statement = f'SELECT {_quoted(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
         row = self._execute(statement, [id]).one()
         return None if row is None else StoredRow(*row)
 
@@ -210,12 +210,14 @@ class CassandraBackend:
             statement = (
                 f'UPDATE {self._path(write.table)} SET {changes} WHERE "_id" = ? IF "_version" = ?'
             )
-            return self._change(statement, row.id, [*values.values(), row.id, write.version])
+            return self._execute_conditional(
+                statement, row.id, [*values.values(), row.id, write.version]
+            )
         # Leave columns unset, because Cassandra would write a tombstone for each null.
         values = {name: UNSET_VALUE if v is None else v for name, v in values.items()}
-        places = ", ".join("?" * len(values))
-        return self._change(
-            f'INSERT INTO {self._path(write.table)} ({_names(values)}, "_id") VALUES ({places}, ?) '
+        placeholders = ", ".join("?" * len(values))
+        return self._execute_conditional(
+            f'INSERT INTO {self._path(write.table)} ({_quoted(values)}, "_id") VALUES ({placeholders}, ?) '
             "IF NOT EXISTS",
             row.id,
             [*values.values(), row.id],
@@ -224,12 +226,12 @@ class CassandraBackend:
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
         statement = f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
-        return self._change(statement, id, [id, version])
+        return self._execute_conditional(statement, id, [id, version])
 
-    def _change(self, statement: str, id: str, values: Sequence[Any]) -> bool:
+    def _execute_conditional(self, statement: str, id: str, values: Sequence[Any]) -> bool:
         """Execute a lightweight transaction, and return whether it was applied."""
         with self._writing[hash(id) % len(self._writing)]:
-            return bool(self._execute(statement, values, repeat=False).was_applied)
+            return bool(self._execute(statement, values, retry=False).was_applied)
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
@@ -278,15 +280,17 @@ class CassandraBackend:
         """
         selections, others = _split_conditions(query)
         fields = [*(each.field for each in others), query.order or "_id"]
-        columns = f'token("_id"), {_names((*COLUMNS, *fields))}'
-        together = FETCH_SIZE if others or not query.limit else query.limit
+        columns = f'token("_id"), {_quoted((*COLUMNS, *fields))}'
+        fetch_size = FETCH_SIZE if others or not query.limit else query.limit
         results = []
         with self._connected():  # Hold the session, since the results page lazily.
             for where, values in selections:
                 if after is not None:
                     where, values = f'token("_id") > token(?) AND {where}', [after, *values]
                 select = f"SELECT {columns} FROM {self._path(table)}"
-                result = self._execute(f"{select} WHERE {where} ALLOW FILTERING", values, together)
+                result = self._execute(
+                    f"{select} WHERE {where} ALLOW FILTERING", values, fetch_size
+                )
                 results.append(chain(result))  # A result set would restart on each `iter`.
             merged = heapq.merge(*results, key=operator.itemgetter(0))
             for number, (_, *found) in enumerate(merged):
@@ -320,9 +324,9 @@ class CassandraBackend:
         self,
         statement: str,
         values: Sequence[Any] = (),
-        together: int | None = None,
+        fetch_size: int | None = None,
         *,
-        repeat: bool = True,
+        retry: bool = True,
     ) -> Any:
         """Execute a statement and return the driver's result set.
 
@@ -338,8 +342,8 @@ class CassandraBackend:
                     if not values:
                         return client.session.execute(statement)
                     bound = client.prepare(statement).bind(values)
-                    bound.fetch_size = together
-                    if not repeat:
+                    bound.fetch_size = fetch_size
+                    if not retry:
                         bound.retry_policy = FallthroughRetryPolicy()
                     return client.session.execute(bound)
             except NoHostAvailable:
@@ -370,7 +374,7 @@ class CassandraBackend:
         finally:
             with self._connecting:
                 client.users -= 1
-            self._end_unused(client)
+            self._close_if_unused(client)
 
     def _connect(self) -> _CassandraSession:
         profile = ExecutionProfile(
@@ -398,15 +402,15 @@ class CassandraBackend:
         with self._connecting:
             client, self._client = self._client, None
         if client is not None:
-            self._end_unused(client)
+            self._close_if_unused(client)
 
-    def _end_unused(self, client: _CassandraSession) -> None:
+    def _close_if_unused(self, client: _CassandraSession) -> None:
         """Shut down a session that has been replaced and is no longer in use."""
         if client is not self._client and not client.users:
             client.session.cluster.shutdown()
 
 
-def _names(columns: Any) -> str:
+def _quoted(columns: Any) -> str:
     return ", ".join(f'"{name}"' for name in columns)
 
 

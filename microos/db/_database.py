@@ -148,14 +148,14 @@ class Database:
         found = None if mode == "create" else self.backend.read(schema.name, id)
         for _ in range(ATTEMPTS):
             now = self.now()
-            present = found if found is not None and found.expires > now else None
-            self._check(schema, id, present, mode, version)
+            current = found if found is not None and found.expires > now else None
+            self._check(schema, id, current, mode, version)
             before = 0 if found is None else found.version
             new = max(now, before + 1)
             row = StoredRow(
                 id,
                 new,
-                new if present is None else present.created,
+                new if current is None else current.created,
                 NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER)),
                 data,
             )
@@ -174,9 +174,9 @@ class Database:
         self._table(schema)
         for _ in range(ATTEMPTS):
             found = self.backend.read(schema.name, id)
-            present = found if found is not None and found.expires > self.now() else None
+            current = found if found is not None and found.expires > self.now() else None
             if version is not None:
-                self._check(schema, id, present, "put", version)
+                self._check(schema, id, current, "put", version)
             if found is None or self.backend.delete(schema.name, id, found.version):
                 return
         raise self._overloaded(schema, id)
@@ -184,12 +184,12 @@ class Database:
     def purge(self) -> None:
         """Delete expired records from the tables in use, for about a second at most."""
         end = self.now() + PURGE_BUDGET
-        self._forget_changed()
+        self._invalidate_schemas()
         for name in list(self._tables):
             while self.backend.purge(name, self.now()) and self.now() < end:
                 pass
 
-    def _forget_changed(self) -> None:
+    def _invalidate_schemas(self) -> None:
         """Invalidate the cached schemas that no longer match the database.
 
         Other nodes may have added fields, and a database that was restored from a backup may lack
@@ -205,26 +205,26 @@ class Database:
         self,
         schema: TableSchema,
         id: str,
-        present: StoredRow | None,
+        current: StoredRow | None,
         mode: Mode,
         version: int | None,
     ) -> None:
         where = f"table {schema.name!r}, record {id!r}"
-        if present is None:
+        if current is None:
             if mode == "update" or version:
                 raise ConflictError(f"{where}: there is no such record", reason="absent")
         elif mode == "create":
             raise ConflictError(
                 f"{where}: the record already exists; use `put` to replace it",
                 reason="exists",
-                version=present.version,
+                version=current.version,
             )
-        elif version not in (None, present.version):
+        elif version not in (None, current.version):
             raise ConflictError(
                 f"{where}: the record has changed: expected version {version}, got "
-                f"{present.version}; read it again",
+                f"{current.version}; read it again",
                 reason="version",
-                version=present.version,
+                version=current.version,
             )
 
     def _overloaded(self, schema: TableSchema, id: str) -> OverloadedError:
@@ -248,10 +248,10 @@ class Database:
         known = self._tables.get(schema.name)
         if known is None or not (schema.fields or {}).items() <= known.kinds.items():
             with self._preparing:
-                known = self._tables[schema.name] = self._prepared(schema)
+                known = self._tables[schema.name] = self._prepare_table(schema)
         return known
 
-    def _prepared(self, schema: TableSchema) -> IndexedFields:
+    def _prepare_table(self, schema: TableSchema) -> IndexedFields:
         tables = self.backend.tables()
         found = tables.get(schema.name)
         if schema.fields is None:
@@ -291,7 +291,7 @@ def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
             raise RejectedError(f"{what} {name!r} differs from {other!r} only in case; rename it")
 
 
-_decode_position: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
+_cursor_decoder: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
 
 
 def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
@@ -301,7 +301,7 @@ def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
         RejectedError: If the cursor is malformed, or comes from a search with a different order.
     """
     try:
-        found, value, id = _decode_position(urlsafe_b64decode(cursor))
+        found, value, id = _cursor_decoder(urlsafe_b64decode(cursor))
     except (ValueError, RemoteProtocolError) as error:
         raise RejectedError(
             f"`after` must be the `next` cursor of an earlier page, got {cursor!r}"

@@ -86,7 +86,7 @@ class IndexedFields:
                     )
                 value = str(value)
             if value is not None and value == value:  # No condition can match NaN.
-                value = self._indexed(field, value)
+                value = self._normalize(field, value)
                 values[field] = (
                     value[: limits.DB_STRING_LENGTH] if isinstance(value, str) else value
                 )
@@ -110,7 +110,7 @@ class IndexedFields:
             if operator == "eq" and value is None:
                 found.append(FieldCondition(field, "eq", None))
             elif operator in ("eq", *COMPARISONS):
-                found.append(FieldCondition(field, operator, self._searched(field, value)))
+                found.append(FieldCondition(field, operator, self._search_value(field, value)))
             elif operator == "in" and isinstance(value, list):
                 if len(value) > limits.DB_PAGE_MAX:
                     raise LimitError(
@@ -119,11 +119,13 @@ class IndexedFields:
                     )
                 if not value:
                     return None
-                found.append(FieldCondition(field, "in", [self._searched(field, v) for v in value]))
+                found.append(
+                    FieldCondition(field, "in", [self._search_value(field, v) for v in value])
+                )
             elif operator == "prefix" and kind == "text":
-                prefix = self._searched(field, value)
+                prefix = self._search_value(field, value)
                 found.append(FieldCondition(field, "gte", prefix))
-                end = _after_prefix(prefix)
+                end = _prefix_upper_bound(prefix)
                 if end:
                     found.append(FieldCondition(field, "lt", end))
             else:
@@ -133,11 +135,11 @@ class IndexedFields:
                 )
         return tuple(found)
 
-    def _searched(self, field: str, value: Any) -> Any:
+    def _search_value(self, field: str, value: Any) -> Any:
         """Validate and normalize a value that a search compares against."""
         kind = self.kinds[field]
         try:
-            found = self._indexed(field, msgspec.convert(value, TYPES[kind]))
+            found = self._normalize(field, msgspec.convert(value, TYPES[kind]))
         except msgspec.ValidationError:
             raise RejectedError(
                 f"{self._where}: the field {field!r} has values of kind {kind}, but the search "
@@ -151,7 +153,7 @@ class IndexedFields:
             )
         return found
 
-    def _indexed(self, field: str, value: Any) -> Any:
+    def _normalize(self, field: str, value: Any) -> Any:
         """Normalize a value for the backend. Naive datetimes are assumed to be in UTC."""
         if isinstance(value, datetime):
             if value.tzinfo is None:
@@ -173,7 +175,7 @@ class IndexedFields:
         return value
 
 
-def _after_prefix(prefix: str) -> str:
+def _prefix_upper_bound(prefix: str) -> str:
     """Return the exclusive upper bound of the strings with `prefix`, or "" if there is none."""
     prefix = prefix.rstrip("\U0010ffff")
     if not prefix:

@@ -100,7 +100,7 @@ class MySQLBackend(SQLBackend):
     def _socket(self, connection: Any) -> int | None:
         return connection._sock.fileno() if connection.open else None
 
-    def _creation(self, table: str) -> Iterator[str]:
+    def _create_table(self, table: str) -> Iterator[str]:
         yield (
             f'CREATE TABLE "{table}" (_id varchar({limits.DB_STRING_LENGTH}) PRIMARY KEY, '
             "_version bigint NOT NULL, _created bigint NOT NULL, _expires bigint NOT NULL, "
@@ -109,7 +109,7 @@ class MySQLBackend(SQLBackend):
             "COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */"
         )
 
-    def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
+    def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
         added = ", ".join(
             f'ADD COLUMN "{name}" {type}, ADD INDEX ("{name}", _id)' for name, type in types.items()
         )

@@ -168,7 +168,7 @@ class OpenSearchBackend:
         document = {**dict(zip(ROW, values, strict=True)), **fields}
         condition: dict[str, Any] = {"op_type": "create"}
         if write.version:
-            condition = self._position(write.table, row.id, write.version)
+            condition = self._version_guard(write.table, row.id, write.version)
             if not condition:
                 return False
         result = self._client.index(
@@ -183,7 +183,7 @@ class OpenSearchBackend:
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
-        condition = self._position(table, id, version)
+        condition = self._version_guard(table, id, version)
         if not condition:
             return False
         result = self._client.delete(
@@ -191,7 +191,7 @@ class OpenSearchBackend:
         )
         return bool(result.get("result") == "deleted")
 
-    def _position(self, table: str, id: str, version: int) -> dict[str, Any]:
+    def _version_guard(self, table: str, id: str, version: int) -> dict[str, Any]:
         """Return the concurrency control parameters for a row, or {} if its version differs."""
         found = self._find(table, id)
         if not found or found["_source"]["_written"] != version:

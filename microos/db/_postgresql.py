@@ -83,7 +83,7 @@ class PostgreSQLBackend(SQLBackend):
     def _socket(self, connection: Any) -> int | None:
         return None if connection.closed else connection.fileno()
 
-    def _creation(self, table: str) -> Iterator[str]:
+    def _create_table(self, table: str) -> Iterator[str]:
         yield (
             f'CREATE TABLE "{table}" (_id text COLLATE "C" PRIMARY KEY, _version bigint NOT NULL, '
             "_created bigint NOT NULL, _expires bigint NOT NULL, _data text NOT NULL)"
@@ -91,7 +91,7 @@ class PostgreSQLBackend(SQLBackend):
         # A partial index, which leaves out the rows without a TTL.
         yield f'CREATE INDEX ON "{table}" (_expires) WHERE _expires < {NEVER}'
 
-    def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
+    def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
         yield "SET LOCAL statement_timeout = 0"
         added = ", ".join(f'ADD COLUMN "{name}" {type}' for name, type in types.items())
         yield f'ALTER TABLE "{table}" {added}'

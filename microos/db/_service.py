@@ -59,7 +59,7 @@ CHECK_TIMEOUT = 5.0
 CLAIM_TIMEOUT = 5.0
 """Seconds to wait for a read or write of the cluster config."""
 
-IN_BRACES = r"\{([^{}]+)\}"
+PLACEHOLDER = r"\{([^{}]+)\}"
 
 
 class DatabaseAssignment(msgspec.Struct, frozen=True):
@@ -122,7 +122,7 @@ class ServedDatabase:
         """
         self._id = ""
         """The id of the database, or an empty string until it has responded."""
-        self._fault: MicroosError | None = UnavailableError("it has not responded yet")
+        self._unusable: MicroosError | None = UnavailableError("it has not responded yet")
         """Why the database must not be used: it is unverified, or the wrong one. A later outage
         doesn't set this.
         """
@@ -136,9 +136,9 @@ class ServedDatabase:
             UncertainError: If the connection was lost during a write.
             RejectedError: If the database rejected the request.
         """
-        if self._fault is not None:
+        if self._unusable is not None:
             raise UnavailableError(
-                f"node {self._node!r} cannot use the database {self.name!r} yet: {self._fault}",
+                f"node {self._node!r} cannot use the database {self.name!r} yet: {self._unusable}",
                 reason="connection_lost",
             )
         assert self._database is not None
@@ -164,13 +164,13 @@ class ServedDatabase:
                 raise
             if kind is UncertainError and not writes:
                 kind = UnavailableError
-            text = f"database {self.name!r}: {self._without_secrets(safe_str(error))}"
+            text = f"database {self.name!r}: {self._redact(safe_str(error))}"
             if issubclass(kind, UnavailableError | UncertainError):
                 text = f"{text}; check the database and its URL"
                 raise kind(text, reason="connection_lost") from error
             raise kind(text) from error
 
-    def _without_secrets(self, text: str) -> str:
+    def _redact(self, text: str) -> str:
         """Return the first line of a driver's message, redacted because it may quote the URL."""
         text = text.strip().partition("\n")[0].rstrip(".")
         password = urlsplit(self._url).password or ""
@@ -200,15 +200,15 @@ class ServedDatabase:
             MicroosError: If the database is currently unusable.
         """
         try:
-            database = await self._opened()
+            database = await self._open()
             proposed = self._kernel.runtime.entropy(16).hex()
             id = await self._run(database, partial(self._identify, proposed), self._checks)
-            await self._claim(id, is_kept=database.backend.blocks)
+            await self._claim(id, is_persistent=database.backend.blocks)
         except MicroosError as error:
-            if self._fault is not None or isinstance(error, ConflictError):
-                self._fault = error
+            if self._unusable is not None or isinstance(error, ConflictError):
+                self._unusable = error
             raise
-        self._id, self._fault = id, None
+        self._id, self._unusable = id, None
         return database
 
     def _identify(self, proposed: str, database: Database) -> str:
@@ -257,9 +257,9 @@ class ServedDatabase:
                     raise
             await clock.sleep_until(clock.now() + OUTBOX_INTERVAL)
 
-    async def _opened(self) -> Database:
+    async def _open(self) -> Database:
         """Return the database, reopening it if a secret in its URL has changed."""
-        paths = re.findall(IN_BRACES, self._template)
+        paths = re.findall(PLACEHOLDER, self._template)
         if any(self._config.get(path) is None for path in paths):
             # This node may not have caught up with the config.
             await self._kernel.log.barrier(timeout=CLAIM_TIMEOUT)
@@ -285,7 +285,7 @@ class ServedDatabase:
         assert self._database is not None
         return self._database
 
-    async def _claim(self, id: str, *, is_kept: bool) -> None:
+    async def _claim(self, id: str, *, is_persistent: bool) -> None:
         """Assign the name to the database with this id, unless it belongs to another one.
 
         Args:
@@ -307,7 +307,7 @@ class ServedDatabase:
                     if instance.labels.get("id") == found.id and instance.name != self._node
                 ]
                 node = (others or [found.node])[0]
-                if is_kept or node != self._node:
+                if is_persistent or node != self._node:
                     than = "before" if node == self._node else f"on node {node!r}"
                     raise ConflictError(
                         f"node {self._node!r} cannot serve the database {self.name!r}: its URL "

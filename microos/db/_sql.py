@@ -79,11 +79,11 @@ class SQLBackend:
     _read_time: str
     """A query that returns the current Unix time."""
     _begin = "BEGIN"
-    _lifetime = CONNECTION_MAX_AGE
+    _max_age = CONNECTION_MAX_AGE
 
     def __init__(self, driver: Any, connections: int) -> None:
         self._driver: Any = driver
-        self._no_table: type[Exception] = driver.ProgrammingError
+        self._missing_table_error: type[Exception] = driver.ProgrammingError
         """The exception that the driver raises for a missing table."""
         self._connections = connections
         self._idle = self._new_pool()
@@ -128,7 +128,7 @@ class SQLBackend:
                 connection.close()
                 connection = None
             if connection is None:
-                connection, end = self._connect(), monotonic() + self._lifetime
+                connection, end = self._connect(), monotonic() + self._max_age
             with closing(connection.cursor()) as cursor:
                 yield cursor
         finally:
@@ -186,7 +186,7 @@ class SQLBackend:
         """See `DatabaseBackend`."""
         try:
             row = self.read(DATABASE, "id")
-        except self._no_table:
+        except self._missing_table_error:
             self.prepare(DATABASE, {})
             row = None
         if row is None:
@@ -232,21 +232,21 @@ class SQLBackend:
             try:
                 with self._transaction() as cursor:
                     if known is None:
-                        for statement in self._creation(table):
+                        for statement in self._create_table(table):
                             cursor.execute(statement)
                     if new:
-                        for statement in self._addition(table, types):
+                        for statement in self._add_columns(table, types):
                             cursor.execute(statement)
             except self._driver.Error:
                 if self._tables().get(table) == known:
                     raise
                 # Another node changed the table concurrently, so start over.
 
-    def _creation(self, table: str) -> Iterator[str]:
+    def _create_table(self, table: str) -> Iterator[str]:
         """Yield the statements that create a table with no indexed fields."""
         raise NotImplementedError
 
-    def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
+    def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
         """Yield the statements that add indexed columns, given their SQL types by name."""
         raise NotImplementedError
 
@@ -373,8 +373,8 @@ def check_url(kind: str, name: str | None) -> None:
     """
     # An unescaped slash in the password ends the host early, leaving an "@" in the name.
     if not name or "@" in name:
-        fault = "no database" if name == "" else "a different form or an unknown option"
+        problem = "no database" if name == "" else "a different form or an unknown option"
         raise ValueError(
-            f"expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE, but the URL has {fault}; "
+            f"expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE, but the URL has {problem}; "
             "percent-encode any special characters in the password"
         )

@@ -43,7 +43,7 @@ class SQLiteBackend(SQLBackend):
     )
     # A deferred transaction would fail to upgrade to a write if another one wrote after its read.
     _begin = "BEGIN IMMEDIATE"
-    _lifetime = math.inf
+    _max_age = math.inf
 
     def __init__(self, url: str, threads: int) -> None:
         path = url.removeprefix("sqlite://")
@@ -56,7 +56,7 @@ class SQLiteBackend(SQLBackend):
         self.blocks = self._path != ":memory:"
         # An in-memory database is private to its connection, so there can only be one.
         super().__init__(sqlite3, threads if self.blocks else 1)
-        self._no_table = sqlite3.OperationalError
+        self._missing_table_error = sqlite3.OperationalError
         self._writing = threading.Lock()
         self._file: tuple[int, int] | None = None
         """Device and inode of the file that the connections use."""
@@ -74,16 +74,16 @@ class SQLiteBackend(SQLBackend):
 
     def identify(self, proposed: str) -> str:
         """See `DatabaseBackend`. This also detects a file that was deleted or replaced."""
-        if self._present_file() != self._file:
+        if self._file_identity() != self._file:
             self.close()  # Open connections would keep using the old file.
         id = super().identify(proposed)
-        self._file = self._present_file()
+        self._file = self._file_identity()
         return id
 
     def time(self) -> None:
         """See `DatabaseBackend`."""
 
-    def _present_file(self) -> tuple[int, int] | None:
+    def _file_identity(self) -> tuple[int, int] | None:
         try:
             found = os.stat(self._path)
         except OSError:  # It does not exist, or the database is in memory.
@@ -117,7 +117,7 @@ class SQLiteBackend(SQLBackend):
         kind = super().meaning_of(error)
         return UnavailableError if kind is UncertainError else kind
 
-    def _creation(self, table: str) -> Iterator[str]:
+    def _create_table(self, table: str) -> Iterator[str]:
         yield (
             f'CREATE TABLE "{table}" (_id TEXT PRIMARY KEY, _version INTEGER, _created INTEGER, '
             "_expires INTEGER, _data TEXT)"
@@ -125,7 +125,7 @@ class SQLiteBackend(SQLBackend):
         # A partial index, which leaves out the rows without a TTL.
         yield f'CREATE INDEX "{table}._expires" ON "{table}" (_expires) WHERE _expires < {NEVER}'
 
-    def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
+    def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
         for name, type in types.items():
             yield f'ALTER TABLE "{table}" ADD COLUMN "{name}" {type}'
             yield f'CREATE INDEX "{table}.{name}" ON "{table}" ("{name}", _id)'

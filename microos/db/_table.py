@@ -40,8 +40,8 @@ Call = Callable[..., Any]
 
 _row: Decoder[StoredRow | None] = Decoder(StoredRow | None)
 _integer: Decoder[int] = Decoder(int)
-_nothing: Decoder[None] = Decoder(None)
-_found: Decoder[SearchResponse] = Decoder(SearchResponse)
+_none: Decoder[None] = Decoder(None)
+_search_response: Decoder[SearchResponse] = Decoder(SearchResponse)
 
 
 class Record(msgspec.Struct, Generic[T], frozen=True):
@@ -190,7 +190,9 @@ class Table(Handle, Generic[T]):
             NoMemberError, UnavailableError: As for `read`.
         """
         search = SearchRequest(self._conditions(where), self._key(order_by), reverse, after, limit)
-        found = await in_node(self._call("search", _found, (self._schema, search), timeout))
+        found = await in_node(
+            self._call("search", _search_response, (self._schema, search), timeout)
+        )
         page, unreadable = Page[T](), dict[str, RejectedError]()
         for row in found.rows:
             try:
@@ -226,7 +228,7 @@ class Table(Handle, Generic[T]):
             search = SearchRequest(
                 conditions, self._key(order_by), reverse, after.decode(), limits.DB_PAGE_MAX
             )
-            found = await self._call("search", _found, (self._schema, search), timeout)
+            found = await self._call("search", _search_response, (self._schema, search), timeout)
             return [(row.id, row) for row in found.rows], found.next.encode(), not found.next
 
         return Scan(read_page, b"", lambda _, row: self._record(row).value, defers_errors=True)
@@ -364,7 +366,7 @@ class Table(Handle, Generic[T]):
             ConflictError: If the record doesn't have the version `if_version`.
             NoMemberError, UnavailableError, UncertainError: As for `create`.
         """
-        await self._call("delete", _nothing, (self._schema, _check_id(id), if_version), timeout)
+        await self._call("delete", _none, (self._schema, _check_id(id), if_version), timeout)
 
     async def _write(
         self,
@@ -380,7 +382,7 @@ class Table(Handle, Generic[T]):
             require_seconds("ttl", ttl)
             if not ttl > 0.0:
                 raise ValueError(f"table {self.name!r}: ttl must be positive, got {ttl}")
-        data = self._encoded(id, value)
+        data = self._encode(id, value)
         events = [self._event(topic, each, id) for topic, each in (publish or {}).items()]
         arguments = (self._schema, _check_id(id), data, mode, if_version, ttl, events)
         version: int = await in_node(self._call("write", _integer, arguments, timeout))
@@ -405,7 +407,7 @@ class Table(Handle, Generic[T]):
             for name, v in where.items()
         }
 
-    def _encoded(self, id: str, value: T) -> str:
+    def _encode(self, id: str, value: T) -> str:
         """Encode a value as JSON, checking that this table will be able to decode it."""
         data = self._codec.encode(value, f"table {self.name!r}, record {id!r}", "json")
         if len(data) > limits.DB_DATA_MAX:

@@ -31,12 +31,12 @@ R = TypeVar("R")
 class _DatabaseJob:
     """A function to run, and eventually its result or exception."""
 
-    __slots__ = ("error", "function", "has_ended", "noticed", "result")
+    __slots__ = ("error", "function", "has_ended", "done", "result")
 
     def __init__(self, function: Callable[[], Any]) -> None:
         self.function = function
         self.has_ended = False
-        self.noticed = trio.Event()
+        self.done = trio.Event()
         """Set in the event loop when the job has ended, unless the pipe signals that instead."""
         self.result: Any = None
         self.error: Exception | None = None
@@ -52,7 +52,7 @@ class DatabaseThreadPool:
         self._waiting: deque[_DatabaseJob] = deque()
         self._abandoned = 0
         """The number of jobs whose callers timed out or were cancelled before they started."""
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         """Keeps a thread from exiting on an empty queue while a job is being added."""
         self._first: _DatabaseJob | None = None
         """The job whose completion is signaled through the pipe."""
@@ -78,7 +78,7 @@ class DatabaseThreadPool:
         job = _DatabaseJob(function)
         if self._first is None:
             self._first = job
-        with self._changing:
+        with self._lock:
             self._waiting.append(job)
             needs_thread = self._running < self._threads
             self._running += needs_thread
@@ -88,7 +88,7 @@ class DatabaseThreadPool:
             if self._first is job:
                 await self._wait_first(job)
             else:
-                await job.noticed.wait()
+                await job.done.wait()
         finally:
             if self._first is job:
                 self._first = None
@@ -111,7 +111,7 @@ class DatabaseThreadPool:
         try:
             trio.lowlevel.start_thread_soon(lambda: self._run_waiting(token), do_nothing)
         except RuntimeError as error:
-            with self._changing:
+            with self._lock:
                 self._running -= 1
             raise OverloadedError(
                 "cannot start another database thread; raise the process's thread limit, or try "
@@ -121,7 +121,7 @@ class DatabaseThreadPool:
     def _run_waiting(self, token: trio.lowlevel.TrioToken) -> None:
         """Run jobs until the queue is empty. This is the body of each worker thread."""
         while True:
-            with self._changing:
+            with self._lock:
                 if not self._waiting:
                     self._running -= 1
                     return
@@ -135,4 +135,4 @@ class DatabaseThreadPool:
                 os.write(self._input, b"\0")
             else:
                 with suppress(trio.RunFinishedError):
-                    token.run_sync_soon(job.noticed.set)
+                    token.run_sync_soon(job.done.set)

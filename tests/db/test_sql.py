@@ -61,7 +61,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     backend: PostgreSQLBackend | MySQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections, creations = list[object](), list[str]()
-    connect, create = backend._connect, backend._creation
+    connect, create = backend._connect, backend._create_table
 
     def connection() -> object:
         connections.append(connect())
