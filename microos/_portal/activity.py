@@ -1,9 +1,9 @@
-"""What a node knows about the application code that it runs in other threads.
+"""Tracks the application code that a node runs in other threads.
 
-Cancelling the node's task doesn't end that code: a thread can't be cancelled at all, and an asyncio
-task only ends once its event loop gets around to it. Adapters therefore report to the current
-`Activity` when the code really ends, and `LoopMonitor` tells whether the application's
-event loop is still running callbacks.
+Cancelling the node's task doesn't stop that code: a thread can't be cancelled at all, and an
+asyncio task only stops once its event loop gets around to it. Adapters therefore report to the
+current `Activity` when the code has really finished, and `LoopMonitor` checks whether the
+application's event loop is still running callbacks.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def activity_context() -> Context:
 
 
 class LoopMonitor:
-    """Tells whether the application's event loop is responsive."""
+    """Checks whether the application's event loop is responsive."""
 
     def __init__(self) -> None:
         self.ping: Callable[[Callable[[], None]], None] = lambda respond: respond()

@@ -1,10 +1,10 @@
-"""Finds handlers that block the event loop of their node.
+"""Detects handlers that block the node's event loop.
 
-    beat   the event loop notes the time, every BEAT
-    thread sees an old beat ─▶ notes which handler the event loop is running
-    beat   is late ─▶ report how long the loop was blocked, and by which handler
+    event loop   records a heartbeat every HEARTBEAT_INTERVAL
+    watchdog     sees a stale heartbeat ─▶ samples which handler the event loop is running
+    event loop   wakes up late ─▶ reports how long it was blocked, and by which handler
 
-A node with a blocked event loop does not answer. After a few seconds the others declare it dead.
+A node with a blocked event loop can't respond, and its peers declare it dead after a few seconds.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ import msgspec
 import trio
 
 HEARTBEAT_INTERVAL = 0.2
-"""[s]"""
+"""Seconds between the event loop's heartbeats."""
 POLL_INTERVAL = 0.1
-"""How often the thread compares the last beat with the time [s]."""
+"""Seconds between the watchdog thread's checks of the heartbeat."""
 
 REPORT_THRESHOLD = 0.5
-"""Shorter blocks are not reported [s]."""
+"""Stalls shorter than this many seconds aren't reported."""
 
 
 class LoopBlocked(msgspec.Struct, frozen=True):
-    """A handler has blocked the event loop of its node: it did not `await` for this time."""
+    """A handler blocked the node's event loop by running for `seconds` without awaiting."""
 
     _logged_as = ("warning", "loop_blocked")
 
     seconds: float
     handler: str
     line: str
-    """The last one seen, as FILE:LINE."""
+    """The last line at which the handler was sampled, as `FILE:LINE`."""
     advice: str = "define it with `def`, then it runs in a thread"
 
 
 class BlockedLoopDetector:
-    """Reports blocks of the event loop that runs `run`.
+    """Reports stalls of the event loop in which `run` is running.
 
     Args:
-        handlers: Names of the handlers that run in it, by their code.
-        observe: Called with ("node", `LoopBlocked`).
+        handlers: Maps the code object of each handler in that loop to its name.
+        observe: Receives `LoopBlocked` diagnostic events.
     """
 
     def __init__(
@@ -54,12 +54,12 @@ class BlockedLoopDetector:
         self._observe = observe
         self._handlers = handlers
         self._beat = 0.0
-        """When the event loop has last noted the time."""
+        """The time of the event loop's last heartbeat."""
         self._culprit = ("", "")
-        """The handler that has blocked the loop since then, and its line."""
+        """The name and line of the handler that has been blocking the loop since then."""
 
     async def run(self) -> None:
-        """Watch this event loop until cancelled."""
+        """Monitor the current event loop until cancelled."""
         ended = threading.Event()
         self._beat = time.monotonic()
         loop = threading.get_ident()
@@ -76,7 +76,7 @@ class BlockedLoopDetector:
             ended.set()
 
     def _monitor(self, loop: int, ended: threading.Event) -> None:
-        """Note which handler blocks the loop. Runs in a thread of its own."""
+        """Record which handler is blocking the loop. Runs in the watchdog thread."""
         while not ended.wait(POLL_INTERVAL):
             if time.monotonic() - self._beat > HEARTBEAT_INTERVAL + POLL_INTERVAL:
                 frame = sys._current_frames().get(loop)
@@ -84,7 +84,7 @@ class BlockedLoopDetector:
                     self._culprit = self._handler_in(frame) or self._culprit
 
     def _handler_in(self, frame: FrameType) -> tuple[str, str] | None:
-        """Return the handler that a frame belongs to, and the line at which it is."""
+        """Return the name and current line of the handler on this frame's stack, if any."""
         for outer, line in walk_stack(frame):
             if outer.f_code in self._handlers:
                 return self._handlers[outer.f_code], f"{outer.f_code.co_filename}:{line}"

@@ -1,9 +1,9 @@
-"""The bridge of asyncio programs: methods of a node return awaitables for the program's event loop.
+"""The asyncio front end, in which a node's methods return awaitables for the application's loop.
 
     async with microos.aio.open() as node:
         await node.kv.bucket("carts").put("ann", ["book"])
 
-Handlers run in the program's event loop, so they can use its libraries.
+Handlers run in the application's event loop, so they can use asyncio libraries.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from microos._portal.proxy import (
 from microos._portal.threads import ThreadBridge
 
 BATCH_THRESHOLD = 4
-"""With fewer requests in flight, the program is woken at once for each answer."""
+"""With at least this many requests in flight, wake-ups of the application are batched."""
 
 CANCEL_TIMEOUT = 5.0
 """Seconds that a call waits for the cleanup of a cancelled coroutine, which may never end. No lease
@@ -54,10 +54,10 @@ task again if the main task has cancelled it without waiting, and that must not 
 
 
 class LoopMailbox:
-    """Runs functions in an event loop, which is woken once for all that wait.
+    """Queues functions for an event loop, waking it only once per batch.
 
     Args:
-        wake: Runs one function in the event loop soon.
+        wake: Schedules one function in the event loop.
     """
 
     def __init__(self, wake: Callable[[Callable[[], None]], object]) -> None:
@@ -66,21 +66,21 @@ class LoopMailbox:
         self._is_woken = False
 
     def post(self, function: Callable[[], object]) -> None:
-        """Run a function that does not raise. Call it from the node's thread."""
+        """Schedule a function that must not raise. Call this from the node's thread."""
         self._waiting.append(function)
         if not self._is_woken:
             self._is_woken = True
             self._wake(self._run_waiting)
 
     def _run_waiting(self) -> None:
-        # Reset first: a function that is posted from now on wakes the event loop again.
+        # Reset the flag first, so that anything posted from now on wakes the event loop again.
         self._is_woken = False
         while self._waiting:
             self._waiting.popleft()()
 
 
 def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
-    """Run a function in an event loop, or here if the loop was closed."""
+    """Schedule a function in an event loop, or call it directly if the loop is closed."""
     try:
         loop.call_soon_threadsafe(function)
     except RuntimeError:
@@ -88,7 +88,7 @@ def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
 
 
 async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in the node's thread, from an event loop that has no bridge of its own."""
+    """Run a coroutine in the node's thread, from an event loop that has no `AsyncioBridge`."""
     loop = asyncio.get_running_loop()
     ended = loop.create_future()
     request = portal.send(coroutine, partial(wake, loop, partial(_resolve, ended)))
@@ -101,10 +101,10 @@ async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any])
 
 
 def _unshare(loop: Any) -> None:
-    """Give the event loop that a forked child has inherited a selector of its own.
+    """Give a forked child's inherited event loop its own selector.
 
     Parent and child share one epoll instance. When the child exits, `asyncio.run` would unregister
-    the wake-up socket for both, and the parent would never see another result of its node.
+    the wake-up socket for both, and the parent would never see another result from its node.
     """
     loop._selector = selectors.DefaultSelector()
     loop._ssock.close()
@@ -113,11 +113,11 @@ def _unshare(loop: Any) -> None:
 
 
 class AsyncioBridge(Bridge):
-    """Lets an asyncio program use a node.
+    """Connects an asyncio application to its node.
 
     Args:
-        loop: The program's event loop.
-        threads: The bridge of the program's other threads.
+        loop: The application's event loop.
+        threads: The `ThreadBridge` for the application's other threads.
     """
 
     def __init__(
@@ -133,17 +133,19 @@ class AsyncioBridge(Bridge):
             forks.close_in_children(loop, _unshare)
 
     def _wake(self, function: Callable[[], None]) -> None:
-        """Wake the program at once, or under load once per turn of the node."""
+        """Wake the application immediately or, under load, once per iteration of the node's
+        loop.
+        """
         portal = self._portal
         if len(portal.requests) < BATCH_THRESHOLD or portal.has_ended:
             wake(self._loop, function)
         else:
             portal.at_end_of_turn(partial(wake, self._loop, function))
 
-    # For the program.
+    # Called by the application.
 
     def wrap(self, handle: Any) -> Any:
-        """Return a proxy of a handle."""
+        """Return a proxy for a handle."""
         base = AsyncioBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
             base = AsyncioIteratorProxy
@@ -154,7 +156,7 @@ class AsyncioBridge(Bridge):
         coroutine: Coroutine[Any, Any, Any],
         submit: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]] | None = None,
     ) -> Any:
-        """Run a coroutine of a handle, and return its result.
+        """Run a handle's coroutine and return its result.
 
         Args:
             submit: Runs the parts that belong in the node's thread.
@@ -186,7 +188,9 @@ class AsyncioBridge(Bridge):
     def send(
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:
-        """Begin to run a coroutine in the node's thread; return also a future for its end."""
+        """Start a coroutine in the node's thread, returning the request and its completion
+        future.
+        """
         if asyncio.get_running_loop() is not self._loop:
             coroutine.close()
             raise RuntimeError(
@@ -199,16 +203,16 @@ class AsyncioBridge(Bridge):
         return self._portal.send(coroutine, post), ended
 
     def result(self, request: PortalRequest) -> Any:
-        """Return the result of a request that has ended, or raise its exception."""
+        """Return the result of a finished request, or raise its exception."""
         value = request.result()
         return self.wrap(value) if isinstance(value, Handle) else value
 
     def run_now(self, function: Callable[[], Any]) -> Any:
-        """Run a short function in the node's thread. The event loop waits for it."""
+        """Run a short function in the node's thread, blocking the event loop until it returns."""
         return self._threads.run_now(function)
 
     def to_node(self, argument: Any) -> Any:
-        """Return an async iterator as one of the node, and other arguments unchanged."""
+        """Wrap an async iterator so that the node can read it. Other arguments pass through."""
         if hasattr(argument, "__aiter__"):
             return ForeignIterator(partial(self._drain, argument))
         return argument
@@ -227,7 +231,7 @@ class AsyncioBridge(Bridge):
 
         await self.adapt(drain)()
 
-    # For the node.
+    # Called by the node.
 
     def ping(self, respond: Callable[[], None]) -> None:
         self._mailbox.post(partial(self._portal.post, respond))
@@ -241,7 +245,7 @@ class AsyncioBridge(Bridge):
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs one of the program in the program's event loop."""
+        """Return an async function that runs `function` in the application's event loop."""
 
         async def run(*arguments: Any) -> Any:
             own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
@@ -259,10 +263,10 @@ class AsyncioBridge(Bridge):
 
 
 class _AsyncioCall:
-    """A coroutine function that runs in the program's event loop, for a task of the node.
+    """A coroutine function that runs in the application's event loop on behalf of a node task.
 
     Args:
-        portal: The way back to the node.
+        portal: Reports completion to the node's thread.
     """
 
     def __init__(
@@ -274,7 +278,7 @@ class _AsyncioCall:
         self._loop = loop
         self._function = function
         self._portal = portal
-        # The context variables of the node's task: among them is the current call.
+        # Inherit the context variables of the node's task, which include the current call.
         self._context = copy_context()
         self._task: asyncio.Task[Any] | None = None
         self.ended = trio.Event()
@@ -286,7 +290,7 @@ class _AsyncioCall:
         self._is_cancelled_by_node = False
         self._is_cancelled_by_application = False
 
-    # In the program's event loop.
+    # In the application's event loop.
 
     def start(self) -> None:
         if self._loop.is_closed():
@@ -300,7 +304,7 @@ class _AsyncioCall:
             running = forks.exit_if_forked(self._function)
             return await (running if self._jobs is None else self._jobs.watch(running))
         except SystemExit as error:
-            # A handler must not end the event loop, but a signal that interrupts one has to.
+            # A handler must not exit the event loop, but a signal that interrupts it still has to.
             if _came_from_signal_handler(error):
                 self._is_cancelled_by_application = True
                 self._loop.call_soon(sys.exit, error.code)
@@ -308,7 +312,7 @@ class _AsyncioCall:
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
-            task.exception()  # Else asyncio logs it if the node no longer waits.
+            task.exception()  # Otherwise asyncio logs it if the node has stopped waiting.
         elif task.cancelling() and not self._is_cancelled_by_node:
             self._is_cancelled_by_application = True
         if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
@@ -334,17 +338,17 @@ class _AsyncioCall:
             self._activity.end(self)
 
     def result(self) -> Any:
-        """Return the result of the function, or raise its exception."""
+        """Return the function's result, or raise its exception."""
         if self._task is None or self._task.cancelled():
             raise RuntimeError("the event loop of the program has cancelled the function")
         error = self._task.exception()
-        if error is not None and not isinstance(error, Exception):  # It would end the node.
+        if error is not None and not isinstance(error, Exception):  # It would crash the node.
             raise RuntimeError(f"a function of the program raised {error!r}") from error
         return self._task.result()
 
 
 def _came_from_signal_handler(error: BaseException) -> bool:
-    """Return whether an exception was raised inside the handler of SIGTERM or SIGINT."""
+    """Return whether an exception was raised inside the SIGTERM or SIGINT handler."""
     handlers = map(signal.getsignal, (signal.SIGTERM, signal.SIGINT))
     codes = [getattr(handler, "__code__", None) for handler in handlers]
     return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
@@ -356,10 +360,10 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 class AsyncioBlock(HeldBlock):
-    """Holds a block of the node while a block of the program runs.
+    """Keeps one of the node's context managers open during an `async with` block.
 
-    If the node's block ends first, the program's block is cancelled. It then raises the exception
-    of the node's block, as `asyncio.timeout` raises `TimeoutError`.
+    If the node's side exits first, the application's block is cancelled and then raises the node's
+    exception, much as `asyncio.timeout` raises `TimeoutError`.
     """
 
     _is_in_block = _was_interrupted = False
@@ -385,7 +389,7 @@ class AsyncioBlock(HeldBlock):
             raise
         self._is_in_block = True
         if self._ended.done():
-            self._held.result()  # It has ended before this task ran again.
+            self._held.result()  # It exited before this task was resumed.
         return self._convert(value)
 
     def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
@@ -405,7 +409,7 @@ class AsyncioBlock(HeldBlock):
             self._task.cancel()
 
     def _begin_exit(self) -> None:
-        """Begin to end the block of the node. The end of this block waits for that."""
+        """Start exiting the node's context manager. `__aexit__` waits for that to finish."""
         self._is_in_block = False
         super()._begin_exit()
 
@@ -430,12 +434,12 @@ class AsyncioBlock(HeldBlock):
 async def _wait_shielded(
     future: asyncio.Future[None], abort: Callable[[], None] | None = None
 ) -> asyncio.CancelledError | None:
-    """Wait for a future even if this task is cancelled; return the cancellation, if any.
+    """Wait for a future even if this task is cancelled, and return the cancellation, if any.
 
-    Callers must raise that very exception, because anyio recognizes its own by the message.
+    Callers must re-raise that very exception, because anyio recognizes its own by the message.
 
     Args:
-        abort: Called for a cancellation that arrives after `SAME_CANCELLATION`.
+        abort: Called if a cancellation arrives after `SAME_CANCELLATION`.
     """
     cancellation, loop = None, future.get_loop()
     began = loop.time()  # det: the application's event loop
@@ -453,7 +457,7 @@ async def _wait_shielded(
 
 
 class AsyncioBlockProxy(Proxy):
-    """A context manager of the node."""
+    """The asyncio proxy for a handle that is a context manager."""
 
     _bridge: AsyncioBridge
 
@@ -471,10 +475,10 @@ class AsyncioBlockProxy(Proxy):
 
 
 class AsyncioIteratorProxy(AsyncioBlockProxy):
-    """An async iterator of the node."""
+    """The asyncio proxy for a handle that is an async iterator."""
 
     _next: tuple[PortalRequest, asyncio.Future[None]] | None = None
-    """The request for the next item, also after the program was cancelled while it waited."""
+    """The outstanding request for the next item, which survives a cancelled `__anext__`."""
 
     def __aiter__(self) -> AsyncioIteratorProxy:
         return self
@@ -484,7 +488,7 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
         return await self._bridge.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Return the result of the previous request if it has one, or else run the coroutine."""
+        """Return the previous request's result if it has one, or else run the coroutine."""
         bridge = self._bridge
         is_sent = False
         try:

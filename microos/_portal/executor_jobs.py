@@ -26,13 +26,14 @@ class ExecutorJobs:
     def __init__(self, activity: Activity) -> None:
         self._activity = activity
         self._jobs: dict[asyncio.Future[Any], Future[Any]] = {}
-        """By the future that wraps each job."""
+        """Keyed by the asyncio future that wraps each job."""
 
     @coroutine
     def watch(self, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Await `running`, and record each job that it awaits directly.
+        """Await `running`, recording each job that it awaits directly.
 
-        The node gets no notice if the application cancels the task, as `asyncio.run` does on exit.
+        This is needed because the node isn't notified when the application cancels the task, as
+        `asyncio.run` does on exit.
         """
         step: Any = running.send
         value = None

@@ -1,4 +1,4 @@
-"""Runs a node in a thread of its own, for programs that do not run under trio."""
+"""Runs a node in a dedicated thread, for applications that don't use trio."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from microos._portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError
 
 POLL_INTERVAL = 0.1
-"""How often the thread checks whether the program has ended [s]."""
+"""Seconds between checks of whether the main thread has exited."""
 
 
 def check_system() -> None:
-    """Refuse a process in which no node can run.
+    """Check that a node can run in this process.
 
     Raises:
-        SettingsError: A library has replaced parts of the system's interface.
+        SettingsError: If a library such as gevent has monkey-patched away `select.epoll`.
     """
     if sys.platform == "linux" and not hasattr(select, "epoll"):
         raise SettingsError(
@@ -34,9 +34,10 @@ def check_system() -> None:
 
 
 class NodeThread:
-    """A thread with an event loop of its own that holds a context manager of the node.
+    """A thread that runs its own trio event loop and keeps the node's context manager open.
 
-    The thread ends with the program: it keeps the process alive until the node has stopped.
+    It isn't a daemon thread: when the application exits, the process stays alive until the node has
+    shut down.
     """
 
     def __init__(
@@ -76,21 +77,21 @@ class NodeThread:
             await run_block(self._manager, enter)
 
     def cancel(self) -> None:
-        """Cancel the block. Call it from other threads."""
+        """Cancel the node's context manager. Call this from another thread."""
         self._has_begun.wait()
         if self._token is not None:
-            with suppress(trio.RunFinishedError):  # It has ended by itself.
+            with suppress(trio.RunFinishedError):  # It has already exited.
                 self._token.run_sync_soon(self._scope.cancel)
 
     def result(self) -> None:
-        """Raise the exception with which the thread has ended, if there is one."""
+        """Join the thread, and re-raise its exception if it failed."""
         self._thread.join()
         if self._error is not None:
             raise self._error
 
 
 async def _stop_with_main_thread(end: Callable[[], None]) -> None:
-    """End the block once the main thread has ended, even if the program left the node open."""
+    """Shut down once the main thread has exited, even if the application left the node open."""
     while threading.main_thread().is_alive():  # noqa: ASYNC110 - no event reports this
         await trio.sleep(POLL_INTERVAL)
     end()

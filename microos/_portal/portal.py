@@ -1,17 +1,17 @@
-"""Runs coroutines in the thread of a node, for the other threads of its program.
+"""Runs coroutines in the node's thread on behalf of the application's threads.
 
-    program's thread ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ program's thread
+    application ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ application
 
-The node is woken once for everything that waits for it. Under load, many requests share the cost
-of a wake-up, which is several times that of a request.
+A single wake-up drains the inbox. It costs several times as much as a request, so under load this
+amortizes it over many requests.
 
-The worker that waits at the pipe runs the first request itself, after it has let another worker
-wait in its place (leader and followers). Compared with a new task for each request, this halves
-the time of a single one: 37 µs instead of 80 µs.
+The worker that is waiting on the pipe promotes another to take its place and then runs the first
+request itself (the leader/followers pattern). Compared with spawning a task per request, this
+halves the latency of a lone request, from 80 µs to 37 µs.
 
-The portal doesn't limit the requests in flight. Each belongs to a task or thread that waits for it,
-and some, such as watches, wait indefinitely, so a limit here would block the requests that end
-them. The limits are behind the portal, where the deadline of each request is known.
+The portal doesn't limit the requests in flight. Each belongs to a task or thread that is waiting
+for it, and some, such as watches, wait indefinitely, so a limit here would block the very requests
+that end them. Limits are enforced behind the portal, where each request's deadline is known.
 
 Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
 """
@@ -34,17 +34,17 @@ from microos._base.contexts import in_context
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 
 NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
-"""States of a request."""
+"""The states of a request."""
 
 WORKERS_IDLE = 64
-"""Most tasks that are kept for later requests."""
+"""The maximum number of idle worker tasks that are kept for reuse."""
 
 
 class PortalRequest:
-    """A coroutine that runs in the thread of a node.
+    """A coroutine that has been submitted to the node's thread.
 
     Args:
-        done: Called once it has ended, usually in the node's thread.
+        done: Called on completion, usually in the node's thread.
     """
 
     __slots__ = (
@@ -58,16 +58,16 @@ class PortalRequest:
         self._portal = portal
         self._coroutine = coroutine
         self._done = done
-        # The caller's context variables: among them is the deadline of its own handler.
+        # Inherit the caller's context variables, which include its handler's deadline.
         self._context = copy_context()
         self._scope: trio.CancelScope | None = None
-        """Of the task that runs it."""
+        """The cancel scope of the worker task that is running the request."""
         self._value: Any = None
         self._error: Exception | None = None
         self._state = NEW
 
     async def run(self, scope: trio.CancelScope) -> None:
-        """Run the coroutine in the current task. `scope` cancels it."""
+        """Run the coroutine in the current task, which `scope` can cancel."""
         if self._state is not NEW:
             return
         self._state = RUNNING
@@ -83,7 +83,7 @@ class PortalRequest:
             self._finish()
 
     def reject(self) -> None:
-        """End it without running it, because the node has ended."""
+        """Finish the request without running it, because the node has stopped."""
         if self._state is not NEW:
             return
         self._state = REJECTED
@@ -95,13 +95,13 @@ class PortalRequest:
         self._done()
 
     def cancel(self) -> None:
-        """Cancel it. Call it from other threads."""
+        """Cancel the request. Thread-safe."""
         self._portal.post(self.cancel_here)
 
     def cancel_here(self) -> None:
-        """Cancel it. Call it in the node's thread."""
+        """Cancel the request from the node's thread."""
         if self._scope is not None:
-            self._state = CANCELLED  # Until it ends with a result in spite of this.
+            self._state = CANCELLED  # Overwritten if it completes anyway.
             self._scope.cancel()
         elif self._state is NEW:
             self._state = CANCELLED
@@ -110,15 +110,15 @@ class PortalRequest:
 
     @property
     def was_cancelled(self) -> bool:
-        """Whether it has ended without a result because of `cancel`."""
+        """Whether `cancel` ended the request before it produced a result."""
         return self._state is CANCELLED
 
     def result(self) -> Any:
-        """Return the result of the coroutine, or raise its exception.
+        """Return the coroutine's result, or raise its exception.
 
         Raises:
-            NoQuorumError: The node had stopped before.
-            UncertainError: The node has stopped in the meantime, or the request was cancelled.
+            NoQuorumError: If the node had already stopped.
+            UncertainError: If the request was cancelled, or the node stopped while it was running.
         """
         if self._state is not ENDED:
             raise interruption_error(self._state)
@@ -147,10 +147,10 @@ Item = PortalRequest | Callable[[], object]
 
 
 class Portal:
-    """The way into the thread of a node. Made in that thread; it begins with the first request.
+    """The entry point into the node's thread. Create it there; it starts on the first request.
 
     Args:
-        spawn: Runs a task beside the node. Returns False if the node has ended.
+        spawn: Starts a task alongside the node, or returns False if the node has stopped.
     """
 
     def __init__(self, spawn: Callable[[Callable[[], Awaitable[None]]], bool]) -> None:
@@ -158,29 +158,31 @@ class Portal:
         self._process = forks.process
         self._token = trio.lowlevel.current_trio_token()
         self.requests: dict[PortalRequest, None] = {}
-        """Those that have not ended."""
+        """The requests that haven't finished."""
         self._inbox: deque[Item] = deque()
         self._is_woken = False
         self.has_ended = False
-        """The node has ended, and refuses requests."""
+        """Whether the node has stopped, so that requests are rejected."""
         self._pipe_reader = self._pipe_writer = -1
         self._idle: deque[trio.lowlevel.Task] = deque()
         self._nursery: trio.Nursery
         self._cleanups: dict[trio.CancelScope, None] | None = {}
-        """The waits of `wait_for_cleanup`, or None after `abandon_cleanups`."""
+        """The cancel scopes of pending `wait_for_cleanup` calls, or None after
+        `abandon_cleanups`.
+        """
 
     # In other threads.
 
     def send(
         self, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]
     ) -> PortalRequest:
-        """Run a coroutine in the node's thread.
+        """Submit a coroutine to the node's thread.
 
         Args:
-            done: Called once it has ended, usually in the node's thread.
+            done: Called on completion, usually in the node's thread.
 
         Raises:
-            RuntimeError: The node runs in another process.
+            RuntimeError: If the node belongs to another process.
         """
         try:
             self.check_process()
@@ -193,14 +195,14 @@ class Portal:
         return request
 
     def is_in_node_thread(self) -> bool:
-        """Return whether the caller runs in the node's own event loop."""
+        """Return whether the caller is running in the node's own event loop."""
         return trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._token
 
     def check_process(self) -> None:
-        """Refuse the use of a node that a parent process has opened: its thread is not here.
+        """Check that the node wasn't inherited through a fork, which doesn't copy its thread.
 
         Raises:
-            RuntimeError: This process was forked from that of the node.
+            RuntimeError: If the node was opened in a parent process.
         """
         if self._process != forks.process:
             raise RuntimeError(
@@ -210,7 +212,7 @@ class Portal:
             )
 
     def post(self, item: Item) -> None:
-        """Run a request, or a function that does not raise. If the node has ended, refuse it."""
+        """Schedule a request or a non-raising function. A stopped node rejects requests."""
         self._inbox.append(item)
         if self.has_ended:
             self._reject_all()
@@ -224,11 +226,11 @@ class Portal:
             except trio.RunFinishedError:
                 self.close()
             except KeyboardInterrupt:
-                self._is_woken = False  # Otherwise, no later request would wake it.
+                self._is_woken = False  # Otherwise no later request would wake the node.
                 raise
 
     def close(self) -> None:
-        """Refuse all requests from now on."""
+        """Reject all queued and future requests."""
         self.has_ended = True
         self._reject_all()
 
@@ -249,9 +251,9 @@ class Portal:
     async def _run(self) -> None:
         """Run requests until cancelled."""
         self._pipe_reader, self._pipe_writer = os.pipe()
-        # Not closed before: another thread could write into a new file with the same number.
+        # Closing the pipe any earlier could let another thread write to a reused descriptor.
         finalize(self, _close, self._pipe_reader, self._pipe_writer)
-        os.write(self._pipe_writer, b"\0")  # For the request that waits already.
+        os.write(self._pipe_writer, b"\0")  # A request is already waiting.
         try:
             async with trio.open_nursery() as self._nursery:
                 self._nursery.start_soon(self._work, None)
@@ -275,18 +277,18 @@ class Portal:
 
     @property
     def waiting(self) -> int:
-        """Number of requests and functions that have not started."""
+        """The number of requests and functions that haven't started yet."""
         return len(self._inbox)
 
     def at_end_of_turn(self, function: Callable[[], object]) -> None:
-        """Run a function once all tasks that can run now have done so."""
+        """Schedule a function to run after all currently runnable tasks."""
         if self._pipe_writer < 0:
             function()  # There are no workers before the first request.
         else:
             self._hand_over(function)
 
     async def _work(self, item: Item | None) -> None:
-        """Run requests and functions. Without one, wait for the next request at the pipe."""
+        """Run requests and functions. An item of None means taking over the wait on the pipe."""
         while True:
             with trio.CancelScope() as scope:
                 while True:
@@ -299,13 +301,13 @@ class Portal:
                     if len(self._idle) >= WORKERS_IDLE:
                         return
                     item = await self._wait_for_work()
-            # The request was cancelled, so its scope cannot be used again.
+            # The request was cancelled, so its scope can't be reused.
             if len(self._idle) >= WORKERS_IDLE:
                 return
             item = await self._wait_for_work()
 
     async def _wait_for_work(self) -> Item | None:
-        """Wait until another worker hands over a request, or its place at the pipe (None)."""
+        """Wait until another worker hands over a request, or None for its place on the pipe."""
         task = trio.lowlevel.current_task()
         self._idle.append(task)
 
@@ -317,12 +319,12 @@ class Portal:
         return request
 
     async def _receive(self) -> PortalRequest:
-        """Wait for requests; return the first, and hand over the others."""
+        """Wait for requests, return the first, and hand the rest to other workers."""
         mine: PortalRequest | None = None
         while mine is None:
             await trio.lowlevel.wait_readable(self._pipe_reader)
             os.read(self._pipe_reader, 64)
-            # Reset before reading: what is posted from now on wakes this thread again.
+            # Reset the flag before draining, so that anything posted from now on wakes us again.
             self._is_woken = False
             for _ in range(limits.PORTAL_BATCH):
                 if (item := _pop_first(self._inbox)) is None:
@@ -340,7 +342,7 @@ class Portal:
         return mine
 
     def _hand_over(self, request: Item | None) -> None:
-        """Let another worker run a request, or wait at the pipe."""
+        """Have another worker run a request or, given None, wait on the pipe."""
         if self._idle:
             trio.lowlevel.reschedule(self._idle.pop(), outcome.Value(request))
         else:
@@ -348,7 +350,7 @@ class Portal:
 
 
 def _pop_first(queue: deque[Any]) -> Any:
-    """Remove and return the first item; None if another thread has taken it."""
+    """Pop the first item, or return None if another thread has emptied the queue."""
     try:
         return queue.popleft()
     except IndexError:

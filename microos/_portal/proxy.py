@@ -1,13 +1,12 @@
-"""Proxies: the objects of a node, as a program in another thread uses them.
+"""Proxies, through which an application in another thread uses a node's objects.
 
     node.kv.bucket("carts").put("ann", cart)
       │    │      │            └ runs in the node's thread
-      └────┴──────┴ proxies, made on first use
+      └────┴──────┴ proxies, created on first use
 
-A proxy has the attributes and methods of its handle (`_base/handle.py`), so every feature has the
-same interface in every thread. Two *bridges* differ in how a program waits for the result of a
-method:
-`AsyncioBridge` returns an awaitable, `ThreadBridge` blocks the thread.
+A proxy exposes the attributes and methods of its handle (`_base/handle.py`), so every feature has
+the same interface in every front end. Only the way of waiting for a result differs: `AsyncioBridge`
+returns an awaitable, while `ThreadBridge` blocks the calling thread.
 """
 
 from __future__ import annotations
@@ -29,24 +28,25 @@ from microos.errors import ShutdownError
 
 
 class Adapter(Protocol):
-    """Lets a node run the functions of its program. Its methods are called in the node's thread."""
+    """Lets a node call application code. Its methods are called in the node's thread."""
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs a function of the program in the right thread.
+        """Return an async function that runs an application function in the right thread.
 
         Args:
-            is_handler: It counts for `rpc.threads`. Middleware must not: it waits for a handler.
-            has_streams: It runs in a separate thread pool, because its caller sets its pace and
-                could otherwise starve the other handlers.
+            is_handler: Whether it counts toward `rpc.threads`. Middleware must not, because it
+                waits for a handler.
+            has_streams: Whether to use the separate thread pool for streams, whose pace is set by
+                the caller and which could otherwise starve the other handlers.
         """
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-        """Return an async function of the node as functions of the program can call it."""
+        """Wrap one of the node's async functions so that application code can call it."""
 
     def wrap(self, handle: Any) -> Any:
-        """Return a handle as functions of the program can use it."""
+        """Wrap a handle so that application code can use it."""
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
         """Run a synchronous function in the application's thread and return its result."""
@@ -56,7 +56,7 @@ class Adapter(Protocol):
 
 
 class SameLoopAdapter:
-    """The program runs in the event loop of its node, so nothing changes threads."""
+    """The trivial adapter, for an application that shares the node's event loop."""
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
@@ -77,7 +77,7 @@ class SameLoopAdapter:
 
 
 def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable[..., Any]:
-    """Return middleware of the program as the node can call it."""
+    """Wrap application middleware so that the node can call it."""
     run = adapter.adapt(function, is_handler=False)
 
     @functools.wraps(function)
@@ -88,19 +88,19 @@ def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable
 
 
 class Bridge(Adapter, Protocol):
-    """How programs of one kind use the handles of a node in another thread."""
+    """Lets one front end use the handles of a node that runs in another thread."""
 
     check_process: Callable[[], None]
-    """Refuse a node of a parent process. See `Portal`."""
+    """See `Portal.check_process`."""
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the node's thread; return its result as the program expects it."""
+        """Run a coroutine in the node's thread, returning its result or an awaitable for it."""
 
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and wait for its result."""
 
     def to_node(self, argument: Any) -> Any:
-        """Return an argument as the node can use it. Streams of the program need a conversion."""
+        """Convert an argument for use by the node. Only streams need any conversion."""
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def call(*arguments: Any) -> Any:
@@ -113,12 +113,12 @@ Send = Callable[[Any], Awaitable[None]]
 
 
 class ForeignIterator:
-    """An iterator of the application, as the node can read it from its own thread.
+    """An application iterator that the node can read from its own thread.
 
     Args:
-        drain: Called with `convert` and `send`. It iterates in a single task or thread of the
-            application, so that a generator keeps its context variables and cancel scopes from one
-            item to the next. Each item is converted there, and then sent in the node's thread.
+        drain: Called with `convert` and `send`. It iterates in a single application task or thread,
+            so that a generator keeps its context variables and cancel scopes from one item to the
+            next. Each item is converted there, and then sent in the node's thread.
     """
 
     def __init__(self, drain: Callable[[Callable[[Any], Any], Send], Awaitable[None]]) -> None:
@@ -130,14 +130,14 @@ class ForeignIterator:
 
 
 def to_application(value: Any, bridge: Bridge) -> Any:
-    """Return the result of a method as the program can use it."""
+    """Convert a method's return value for use by the application."""
     if type(value) is CoroutineType:
         return bridge.run(value)
     return bridge.wrap(value) if isinstance(value, Handle) else value
 
 
 class Proxy:
-    """A handle, as another thread uses it."""
+    """Stands in for a handle in another thread."""
 
     def __init__(self, handle: Handle, bridge: Bridge) -> None:
         self._handle = handle
@@ -180,7 +180,7 @@ def _proxy_class(base: type[Proxy], kind: type[Handle]) -> type[Proxy]:
 
 
 class _MethodStub:
-    """Shows a handle's method on the proxy class, and leaves instances to `Proxy.__getattr__`."""
+    """Documents a handle's method on the proxy class, while instances use `Proxy.__getattr__`."""
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self._name = name
@@ -192,17 +192,17 @@ class _MethodStub:
 
 
 def handle_of(value: Any) -> Any:
-    """Return the handle of a proxy, or the value itself if it is none."""
+    """Unwrap a proxy. Any other value is returned unchanged."""
     return value._handle if isinstance(value, Proxy) else value
 
 
 def _proxy_method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
-    """Return a method of a handle as the program calls it."""
+    """Wrap a handle's method so that the application can call it."""
     function = method.__func__
     # Calling an `async def` function only creates a coroutine.
     is_safe_here = iscoroutinefunction(function) or is_thread_safe(function)
     parameters = signature(method).parameters
-    # Only a call takes a stream. Any other method gets an iterator as it is, as it does under trio.
+    # Only `call` takes a stream. Other methods receive iterators unchanged, as they do under trio.
     takes_stream = "callee" in parameters
 
     @functools.wraps(method)
@@ -220,17 +220,17 @@ def _proxy_method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
 
 
 class RunningBlock(Protocol):
-    """A block of the node that lasts while a block of the program runs."""
+    """One of the node's context managers, held open on behalf of the application."""
 
     def cancel(self) -> None:
-        """Cancel the block of the node."""
+        """Cancel the node's side of the block."""
 
     def result(self) -> None:
-        """Raise the exception with which it ended, if there is one. Call it after the end."""
+        """Raise the exception that it exited with, if any. Only call this after it has exited."""
 
 
 def note_failure(block: RunningBlock, error: BaseException) -> None:
-    """Add the exception of a block of the node, if there is one, to that of the program's block."""
+    """If the node's side of a block failed, attach that to the application's exception."""
     try:
         block.result()
     except ShutdownError as failure:
@@ -240,18 +240,20 @@ def note_failure(block: RunningBlock, error: BaseException) -> None:
 
 
 OnEntered = Callable[[Any, Callable[[], None]], None]
-"""Called in the node's thread with the value of a block, and the function that ends the block."""
+"""Called in the node's thread with the result of `__aenter__` and a function that exits."""
 
 StartBlock = Callable[[OnEntered, Callable[[], None]], RunningBlock]
-"""Starts a block of the node. The second argument is called at its end, in the node's thread."""
+"""Enters one of the node's context managers. The second argument is called in the node's thread
+once it has exited.
+"""
 
 
 class HeldBlock:
-    """Holds a block of the node while a block of the application runs.
+    """Keeps one of the node's context managers open while the application's block runs.
 
     Args:
-        convert: Converts the value of the node's block for the application.
-        abort: Called with that value if the application interrupts its wait for the block's end.
+        convert: Converts the result of `__aenter__` for the application.
+        abort: Called with that result if the application is interrupted while waiting for the exit.
     """
 
     def __init__(
@@ -269,13 +271,13 @@ class HeldBlock:
         self._end: Callable[[], None]
 
     def _begin_exit(self) -> None:
-        """Begin to end the block of the node. The end of this block waits for that."""
+        """Start exiting the node's context manager, without waiting for it to finish."""
         if self._process == forks.process:
             self._end()
 
 
 async def run_block(manager: Any, entered: OnEntered) -> None:
-    """Enter a context manager of the node, and stay in its block until it is ended."""
+    """Enter one of the node's context managers, and stay inside until asked to exit."""
     ended, token = trio.Event(), trio.lowlevel.current_trio_token()
 
     def end() -> None:
@@ -288,5 +290,5 @@ async def run_block(manager: Any, entered: OnEntered) -> None:
 
 
 def block_starter(handle: Handle, portal: Portal) -> StartBlock:
-    """Return a function that starts the block of a handle."""
+    """Return a function that enters a handle's context manager in the node's thread."""
     return lambda entered, done: portal.send(run_block(handle, entered), done)

@@ -1,9 +1,9 @@
-"""The bridge of threads: methods of a node block the calling thread until their result is there.
+"""The blocking front end, in which a node's methods block the calling thread until they finish.
 
     with microos.blocking.open() as node:
         node.kv.bucket("carts").put("ann", ["book"])
 
-`def` handlers use it as well, in every program: they run in worker threads.
+`def` handlers run in worker threads, so they use this front end in every kind of application.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from microos._portal.proxy import (
 from microos.errors import OverloadedError, UnavailableError
 
 RESPONSE_TIMEOUT = 10.0
-"""Longest wait for a function that reads the state of the node [s]."""
+"""Seconds to wait for a synchronous method that has to run in the node's thread."""
 
 
 class ThreadsStuck(msgspec.Struct, frozen=True):
-    """All threads for `def` handlers are busy with calls whose callers no longer wait."""
+    """Every thread for `def` handlers is busy with a call that its caller has abandoned."""
 
     _logged_as = ("warning", "threads_stuck")
 
@@ -54,34 +54,34 @@ class ThreadsStuck(msgspec.Struct, frozen=True):
 
 
 STUCK_AFTER = 10.0
-"""Handlers that still run so long after their deadline may never end [s]."""
+"""A handler that is still running this many seconds after its deadline is considered stuck."""
 
 _no_limit = trio.CapacityLimiter(inf)
-"""For functions that a waiting thread has passed: there are never more than such threads."""
+"""For functions submitted by a waiting thread, whose number those threads already bound."""
 
 
 class _ThreadJob:
-    """A function of the program that runs in a worker thread."""
+    """An application function that runs in a worker thread."""
 
     def __init__(self) -> None:
         self.requests: dict[PortalRequest, None] = {}
-        """Those that the function waits for."""
+        """The portal requests that the function is waiting for."""
         self._is_running = False
         self.is_abandoned = False
         self.ended = trio.Event()
-        """Set when an abandoned function has ended."""
+        """Set when an abandoned function has finished."""
         self.on_end: list[Callable[[], None]] = []
-        """Called in the node's thread when an abandoned function has ended."""
+        """Callbacks to run in the node's thread when an abandoned function has finished."""
         self.abandoned_at = inf
-        """[s]"""
+        """When the job was abandoned, on trio's clock."""
         self._event_loop = trio.lowlevel.current_trio_token()
         self._activity = current_activity.get()
         if self._activity is not None:
             self._activity.submit(self)
 
     def run(self, function: Callable[[], Any]) -> Any:
-        """Run the function. Called in its thread."""
-        # Each thread sets its own flag before it reads the other one. So one of them sees both.
+        """Run the function. Called in the worker thread."""
+        # Each thread sets its own flag before reading the other's, so at least one sees both.
         self._is_running = True
         try:
             return None if self.is_abandoned else function()
@@ -102,13 +102,13 @@ class _ThreadJob:
             self.on_end.pop()()
 
     def begin(self, request: PortalRequest) -> None:
-        """Note a request of the function. Called in its thread."""
+        """Register a request that the function has made. Called in the worker thread."""
         self.requests[request] = None
         if self.is_abandoned:
             request.cancel()
 
     def abandon(self) -> None:
-        """Cancel all requests of the function from now on, so that it ends soon."""
+        """Cancel the function's current and future requests, so that it exits soon."""
         self.is_abandoned = True
         self.abandoned_at = trio.current_time()
         for request in list(self.requests):
@@ -118,10 +118,10 @@ class _ThreadJob:
 
 
 _job: ContextVar[_ThreadJob | None] = ContextVar("microos_job", default=None)
-"""The function that runs in this thread."""
+"""The job that is running in this thread."""
 
 _abandoned: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", default=None)
-"""The function that this task has abandoned last."""
+"""The job that this task most recently abandoned."""
 
 
 def after_abandoned(function: Callable[[], None]) -> None:
@@ -138,10 +138,10 @@ class _HandlerPool:
 
     def __init__(self, threads: int, observe: Callable[[str, object], None]) -> None:
         self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
-        """By nesting depth, because a handler keeps its thread while it waits for a nested call."""
+        """One limiter per nesting depth, because a handler holds its thread during nested calls."""
         self._observe = observe
         self._abandoned: list[_ThreadJob] = []
-        """Handlers that still ran after their deadline."""
+        """Handlers that were still running after their deadline."""
         self._is_stuck = False
 
     async def run(self, handler: Callable[[], Any]) -> Any:
@@ -151,10 +151,10 @@ class _HandlerPool:
         return await _run_in_thread(handler, limiter, self._abandoned.append)
 
     def _check_threads(self) -> None:
-        """Refuse a call that would wait for threads which may never be free again.
+        """Shed a call that would otherwise wait for threads that may never become free.
 
         Raises:
-            OverloadedError: All threads run handlers whose deadline has passed.
+            OverloadedError: If every thread is running a handler whose deadline has long passed.
         """
         count = int(self._threads[0].total_tokens)
         if len(self._abandoned) < count:
@@ -175,11 +175,11 @@ class _HandlerPool:
 
 
 class ThreadBridge(Bridge):
-    """Lets the threads of a program use a node.
+    """Connects an application's threads to its node.
 
     Args:
-        threads: The size of each thread pool for handlers.
-        observe: Called with ("node", `ThreadsStuck`).
+        threads: The size of each handler thread pool.
+        observe: Receives `ThreadsStuck` diagnostic events.
     """
 
     def __init__(
@@ -190,19 +190,19 @@ class ThreadBridge(Bridge):
         self._call_pool = _HandlerPool(threads, observe)
         self._stream_pool = _HandlerPool(threads, observe)
         self.is_in_event_loop: Callable[[], bool] = bool
-        """Whether the program's event loop runs in this thread."""
+        """Returns whether the current thread is running the application's event loop."""
 
-    # For the program.
+    # Called by the application.
 
     def wrap(self, handle: Any) -> Any:
-        """Return a proxy of a handle."""
+        """Return a proxy for a handle."""
         base = ThreadBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
             base = ThreadIteratorProxy
         return make_proxy(base, handle, self)
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine of a handle, and return its result."""
+        """Run a handle's coroutine and return its result."""
         if self.is_in_event_loop():
             coroutine.close()
             raise RuntimeError(
@@ -237,7 +237,7 @@ class ThreadBridge(Bridge):
         if job is not None and job.is_abandoned:
             coroutine.close()
             raise interruption_error(CANCELLED)
-        ended = allocate_lock()  # A plain lock wakes a thread faster than any other object.
+        ended = allocate_lock()  # A bare lock is the fastest way to wake a thread.
         ended.acquire()
         request = self._portal.send(coroutine, ended.release)
         if job is not None:
@@ -258,10 +258,10 @@ class ThreadBridge(Bridge):
         return self.wrap(value) if isinstance(value, Handle) else value
 
     def check_thread(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Refuse a request that could never be answered.
+        """Reject a request that would deadlock.
 
         Raises:
-            RuntimeError: This is the thread of the node.
+            RuntimeError: If called from a trio event loop, such as the node's own.
         """
         if trio.lowlevel.in_trio_run():
             coroutine.close()
@@ -271,7 +271,7 @@ class ThreadBridge(Bridge):
             )
 
     def to_node(self, argument: Any) -> Any:
-        """Return an iterator as an async iterator, and other arguments unchanged."""
+        """Wrap an iterator so that the node can read it. Other arguments pass through."""
         if hasattr(argument, "__next__"):
             return ForeignIterator(partial(self._drain, argument))
         return argument
@@ -285,7 +285,7 @@ class ThreadBridge(Bridge):
 
         await self.run_function(drain)
 
-    # For the node.
+    # Called by the node.
 
     def ping(self, respond: Callable[[], None]) -> None:
         respond()  # There is no event loop, and a busy thread says nothing about the others.
@@ -296,10 +296,10 @@ class ThreadBridge(Bridge):
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs a function in a worker thread.
+        """Return an async function that runs `function` in a worker thread.
 
         Raises:
-            TypeError: It is an `async def` function.
+            TypeError: If it is an `async def` function.
         """
         if iscoroutinefunction(function):
             name = getattr(function, "__qualname__", repr(function))
@@ -335,7 +335,8 @@ async def _run_in_thread(
 ) -> Any:
     """Run a function in a worker thread.
 
-    A thread cannot be cancelled. Instead, each use of the node fails there from then on.
+    Threads can't be cancelled, so after a cancellation we make every use of the node in that thread
+    fail instead.
     """
     job = _ThreadJob()
 
@@ -345,7 +346,7 @@ async def _run_in_thread(
             return job.run(partial(_exit_if_forked, function)), None
         except Exception as error:  # trio would assign its traceback, which a frozen class forbids.
             return None, error
-        except BaseException as error:  # It would end the node.
+        except BaseException as error:  # It would crash the node.
             raise RuntimeError(f"a function in a thread raised {error!r}") from error
 
     try:
@@ -363,11 +364,11 @@ async def _run_in_thread(
     try:
         raise error
     finally:
-        del error  # Its traceback refers to this frame.
+        del error  # Break the reference cycle through its traceback.
 
 
 class ThreadBlock(HeldBlock):
-    """Holds a block of the node while a `with` block of the application runs."""
+    """Keeps one of the node's context managers open during a `with` block."""
 
     def __enter__(self) -> Any:
         if trio.lowlevel.in_trio_run():
@@ -377,7 +378,9 @@ class ThreadBlock(HeldBlock):
             )
         self._process = forks.process
         self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
-        """The value of the node's block and the function that ends it, then None at its end."""
+        """Receives the context manager's value and exit function, and then None once it has
+        exited.
+        """
         held = self._held = self._start(
             lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
@@ -422,7 +425,7 @@ class ThreadBlock(HeldBlock):
 
 
 class ThreadBlockProxy(Proxy):
-    """A context manager of the node."""
+    """The blocking proxy for a handle that is a context manager."""
 
     _bridge: ThreadBridge
 
@@ -440,7 +443,7 @@ class ThreadBlockProxy(Proxy):
 
 
 class ThreadIteratorProxy(ThreadBlockProxy):
-    """An async iterator of the node."""
+    """The blocking proxy for a handle that is an async iterator."""
 
     def __iter__(self) -> ThreadIteratorProxy:
         return self
@@ -452,7 +455,7 @@ class ThreadIteratorProxy(ThreadBlockProxy):
             raise StopIteration from None
 
     def close(self) -> None:
-        """End the iteration."""
+        """Stop iterating and release the iterator's resources."""
         self._bridge.run(self._handle.aclose())  # type: ignore[attr-defined]
 
     def __dir__(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Service discovery: which nodes offer which services."""
+"""Service discovery: finding out which nodes offer which services."""
 
 from typing import TYPE_CHECKING
 

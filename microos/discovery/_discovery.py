@@ -1,9 +1,8 @@
-"""Service discovery from the local member table: no network access, no errors.
+"""Service discovery from the local member table, so lookups need no I/O and can't fail.
 
-Services are part of their node's member record. So a service disappears with its node and
-needs no deregistration, and orphaned services as in Consul (consul#1188, #9577) cannot
-occur. All readers, on any thread, use one immutable snapshot. It is replaced as a whole
-when the members change.
+Services are part of their node's member record. They disappear with the node and need no
+deregistration, which rules out the orphaned services known from Consul (consul#1188, #9577).
+Readers on any thread share one immutable snapshot, which is replaced whenever membership changes.
 """
 
 from collections import deque
@@ -34,91 +33,124 @@ from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 
 RECENT = 60.0
-"""How long `_count_recent` includes the instances of a dead node [s]."""
+"""Seconds for which `_count_recent` keeps counting the instances of a dead node."""
 
 HISTORY_MAX = 3600.0
-"""How long changes are kept [s]."""
+"""Seconds for which `Discovery.history` retains a change."""
 
 STATES = ("alive", "suspect", "unreachable")
-"""Of instances, in the order in which they are listed."""
+"""The instance states, in listing order."""
 
 
 class Instance(msgspec.Struct, frozen=True):
-    """One running instance of a service."""
+    """One running instance of a service, as returned by `Discovery.instances`.
+
+    Example:
+        >>> stock = microos.Service("stock", version="1.2", labels={"tier": "gold"})
+        >>> (instance,) = node.discovery.instances("stock")
+        >>> instance.version, instance.labels["tier"], instance.state
+        ('1.2', 'gold', 'alive')
+    """
 
     service: str
     version: str
     node: str
-    """The id of its node."""
+    """The ID of the node that runs it."""
     name: str
-    """The name of its node."""
+    """The name of the node that runs it."""
     address: str
-    """HOST:PORT."""
+    """Where it listens, as `HOST:PORT`."""
     labels: Mapping[str, str]
-    """Read-only."""
+    """Its labels, as a read-only mapping."""
     endpoints: tuple[str, ...]
     state: str
-    """`alive`, `suspect` or `unreachable`. Calls go to other than alive instances only if none is
-    left. Instances are unreachable while most members are missing (`Discovery.is_stale`)."""
+    """`alive`, `suspect` or `unreachable`. Instances that aren't alive are only called as a last
+    resort. An instance is unreachable while this node has lost contact with it and most other
+    members (see `Discovery.is_stale`).
+    """
     subscriptions: tuple[Subscription, ...] = ()
-    """The messages that it receives."""
+    """Its subscriptions to transient messages."""
     health: Health = "passing"
-    """The worst state of its checks; `critical` if it is unreachable."""
+    """The worst state among its health checks, or `critical` if it is unreachable."""
     zone: str = ""
-    """That of its node (`ring.zone`)."""
+    """The zone of its node (the `ring.zone` setting)."""
 
     @property
     def url(self) -> str:
-        """The base URL of an HTTP service: its label `url`, else `http://` and its address."""
+        """The base URL of an HTTP service: its `url` label if set, or else `http://HOST:PORT`."""
         return self.labels.get("url") or f"http://{self.address}"
 
     @property
     def reachable(self) -> bool:
-        """Whether its node is a living member."""
+        """Whether its node is alive or merely suspect."""
         return self.state != "unreachable"
 
 
 class Change(msgspec.Struct, frozen=True):
-    """An instance of a service was created, changed or removed."""
+    """A record that a service instance was created, changed or removed.
+
+    Example:
+        >>> node.discovery.announce("billing", version="1.0", port=8080)
+        >>> node.discovery.announce("billing", version="1.1", port=8080)
+        >>> change = node.discovery.history("billing")[0]
+        >>> change.kind, change.before.version, change.after.version
+        ('changed', '1.0', '1.1')
+    """
 
     kind: Literal["created", "changed", "removed"]
     service: str
     name: str
-    """The name of its node."""
+    """The name of the instance's node."""
     time: float
-    """When this node learned of it [s since 1970]."""
+    """When this node learned of the change, in Unix time."""
     before: Instance | None
-    """None if it was created."""
+    """The instance before the change, or None if it was created."""
     after: Instance | None
-    """None if it was removed."""
+    """The instance after the change, or None if it was removed."""
     initial: bool = False
-    """Whether the instance existed already when the subscription began."""
+    """Whether the instance already existed when the subscription started."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """The newest sign of life of another node."""
+    """The last time that this node heard from another, as returned by `Discovery.heartbeats`.
+
+    Example:
+        >>> async with microos.aio.open(name="worker", seeds=[node.address]) as worker:
+        ...     await worker.wait_ready()
+        ...     (heartbeat,) = worker.discovery.heartbeats(node.name)
+        >>> heartbeat.state
+        'alive'
+    """
 
     node: str
-    """The id of the node."""
+    """The other node's ID."""
     name: str
     state: str
-    """`alive`, `suspect`, `dead` or `left`."""
+    """Its membership state: `alive`, `suspect`, `dead` or `left`."""
     time: float
-    """When this node last received a gossip message from it, or first learned of it [s since
-    1970]."""
+    """When this node last received gossip from it, or else first learned of it, in Unix time."""
 
 
 class Changes(ClosableIterator[Change]):
-    """Iterates over the changes to the instances of one service.
+    """An async iterator over the changes to one service's instances.
 
-    It compares the newest instances with those that it has reported. So it needs no queue.
+    Don't instantiate this class; use `Discovery.subscribe`. It compares the latest instances with
+    those that it last reported instead of queueing changes, so a slow reader sees them coalesced.
+    Cancelling a read doesn't lose a change.
+
+    Example:
+        >>> async with node.discovery.subscribe("billing") as changes:
+        ...     node.discovery.announce("billing", port=8080)
+        ...     change = await anext(changes)
+        >>> change.kind, change.service
+        ('created', 'billing')
     """
 
     def __init__(self, watch: Watch[tuple[Instance, ...]], clock: Clock) -> None:
         self._watch = watch
         self._clock = clock
         self._known: tuple[Instance, ...] | None = None
-        """The instances after all of `_pending`; None before the first ones."""
+        """The instances once all of `_pending` is applied, or None before the first read."""
         self._pending: deque[Change] = deque()
 
     async def _acquire(self) -> Release:
@@ -138,7 +170,7 @@ class Changes(ClosableIterator[Change]):
 def changes_between(
     before: Sequence[Instance], after: Sequence[Instance], time: float, *, initial: bool = False
 ) -> Iterator[Change]:
-    """Yield the changes that turn the instances `before` into those `after`."""
+    """Yield the changes that turn `before` into `after`."""
     old = {instance.node: instance for instance in before}
     new = {instance.node: instance for instance in after}
     for node, i in old.items():
@@ -156,7 +188,18 @@ _decode_schema = msgspec.json.Decoder(dict[str, Any])
 
 
 class Discovery(Handle):
-    """Finds and announces services: `node.discovery`."""
+    """Service discovery and registration, available as `node.discovery`.
+
+    Don't instantiate this class. Lookups read a local catalog that gossip keeps up to date, so they
+    never do I/O and work without a quorum, but they may briefly lag behind other nodes.
+
+    Example:
+        >>> stock = microos.Service("stock", version="1.2")
+        >>> node.discovery.services()
+        ('stock',)
+        >>> [instance.version for instance in node.discovery.instances("stock")]
+        ['1.2']
+    """
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -165,24 +208,24 @@ class Discovery(Handle):
         self._of_member: dict[
             str, tuple[GossipMember, tuple[tuple[Instance, ServiceRecord], ...]]
         ] = {}
-        """By node id: a member as last seen, and its services."""
+        """The last seen state and the services of each member, keyed by node ID."""
         self._records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         self._snapshot: _Snapshot = MappingProxyType({})
         self._listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
         self._recent: dict[str, tuple[int, float]] = {}
-        """By service: the result of `_count_recent` for the current members, and its expiry."""
+        """Caches each service's `_count_recent` result, with its expiry time."""
         self._watches = WatchRegistry()
         self._history: deque[Change] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """The changes of the last hour, oldest first."""
         self._self_preservation = SelfPreservation(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = do_nothing
-        """Cancels the next `_rebuild` without a change of the members."""
+        """Cancels the `_rebuild` that is scheduled for when a retained member expires."""
         self._malformed = 0
-        """Number of unreadable records and schemas received from other nodes."""
+        """The number of malformed records and schemas received from other nodes."""
         kernel.members.on_change(self._rebuild)
         kernel.telemetry.add_queues(self._queues)
 
-    # The services of this node.
+    # This node's services.
 
     def announce(
         self,
@@ -196,24 +239,35 @@ class Discovery(Handle):
         schemas: dict[str, bytes] | None = None,
         subscriptions: tuple[Subscription, ...] = (),
     ) -> None:
-        """Announce `service` to all members, or replace its earlier announcement.
+        """Register a service on this node, replacing any earlier announcement of the same name.
+
+        The services that you pass to `open` are announced automatically. Use this method for other
+        servers, such as your application's HTTP port. The announcement lasts until you withdraw it
+        or the node stops.
 
         Args:
-            service: The name of the service. 1..128 characters.
-            version: Calls go to instances of every version, unless they select one or are split.
-            host: The host on which it listens. Default: the node's own.
-            port: The port on which it listens; 0: the node's own port. Range 0..65535.
-            labels: Short texts by name, visible in `Instance.labels`.
-            endpoints: The names of its endpoints.
-            schemas: JSON schemas of arguments and result, by endpoint name.
-            subscriptions: The messages that it receives.
+            service: The service name, 1 to 128 characters long.
+            version: The version to announce. Defaults to an empty string. Calls go to every version
+                unless they select one or the traffic is split.
+            host: The host that the service listens on. Defaults to the node's.
+            port: The port that the service listens on. Defaults to 0, which means the node's.
+            labels: Optional string key-value pairs, which appear in `Instance.labels`.
+            endpoints: The names of the service's RPC endpoints, if any.
+            schemas: Optional encoded JSON Schemas, keyed by endpoint name.
+            subscriptions: The service's message subscriptions, if any.
 
         Raises:
-            LimitError: Name, schema or record is too long, or there are too many endpoints or
-                services.
-            UnauthorizedError: The join token of this node does not allow it.
-            TypeError: `version`, `port` or `labels` has a wrong type.
-            ValueError: The port is out of range, or this node serves endpoints of that name.
+            LimitError: If the name, a schema or the node's whole record is too large, or there are
+                too many endpoints or services.
+            UnauthorizedError: If this node's join token doesn't allow the service.
+            TypeError: If `version`, `port` or `labels` has the wrong type.
+            ValueError: If the port is out of range, or this node already serves RPC endpoints under
+                that name.
+
+        Example:
+            >>> node.discovery.announce("billing", port=8080)
+            >>> node.discovery.instances("billing")[0].url
+            'http://127.0.0.1:8080'
         """
         if not 0 < len(service) <= limits.SERVICE_NAME_LENGTH:
             raise LimitError(
@@ -251,7 +305,7 @@ class Discovery(Handle):
             service, version, port, labels or {}, endpoints, schemas or {}, subscriptions, host
         )
         try:
-            # An unreadable record would hide all services of this node from other nodes.
+            # A record that peers can't decode would hide all of this node's services from them.
             decode_record(encode((record,)))
         except (*ENCODE_ERRORS, RemoteProtocolError) as error:
             raise TypeError(
@@ -268,7 +322,11 @@ class Discovery(Handle):
         self._publish(own)
 
     def withdraw(self, service: str) -> None:
-        """Withdraw the announcement of `service`, if there is one."""
+        """Deregister one of this node's services. Does nothing if it isn't announced.
+
+        Args:
+            service: The service name.
+        """
         if service in self._own:
             self._publish({name: own for name, own in self._own.items() if name != service})
 
@@ -282,21 +340,25 @@ class Discovery(Handle):
         self._own = own
         self._kernel.members.announce(data)
 
-    # The services of all nodes.
+    # The cluster's services.
 
     @any_thread
     def instances(self, service: str) -> tuple[Instance, ...]:
-        """Return the known instances of `service`, alive ones first. No I/O, no error."""
+        """Return the known instances of a service, with the live ones first. Thread-safe.
+
+        Args:
+            service: The service name. An unknown name gives an empty tuple.
+        """
         return self._snapshot.get(service, ())
 
     @any_thread
     def services(self) -> tuple[str, ...]:
-        """Return the names of all known services, sorted. No I/O, no error."""
+        """Return the sorted names of all known services. Thread-safe."""
         return tuple(name for name in self._snapshot if not is_internal(name))
 
     @any_thread
     def all_instances(self) -> Iterator[Instance]:
-        """Yield the known instances of all services. No I/O, no error."""
+        """Return an iterator over the known instances of all services. Thread-safe."""
         return chain.from_iterable(self._snapshot.values())
 
     @any_thread
@@ -308,12 +370,13 @@ class Discovery(Handle):
         limit: int | None = None,
         offset: int = 0,
     ) -> tuple[str, ...]:
-        """Return the names of all known endpoints of `service`, sorted. No I/O, no error.
+        """Return the sorted names of a service's announced endpoints. Thread-safe.
 
         Args:
-            version: Only endpoints of instances of this version. Default: of all.
-            limit: Maximum number of names. Default: no limit.
-            offset: Number of names to skip.
+            service: The service name.
+            version: If given, only consider the instances with this version.
+            limit: The maximum number of names to return. By default there is no limit.
+            offset: The number of names to skip. Defaults to 0.
         """
         names = {
             name
@@ -325,12 +388,18 @@ class Discovery(Handle):
 
     @any_thread
     def schema(self, service: str, endpoint: str) -> dict[str, Any] | None:
-        """Return the schema of an endpoint, or None if no instance has one. No I/O, no error.
+        """Return an endpoint's schema, or None if no instance announces one. Thread-safe.
 
-        The first instance with a schema counts, in the order of `instances`. The keys are
-        `arguments` and `returns`, two JSON schemas, and their common `$defs`.
+        Args:
+            service: The service name.
+            endpoint: The function name, without the service.
 
-        Cost: Each call decodes the schema, at most `limits.SCHEMA_MAX` bytes.
+        Returns:
+            A dict with the JSON Schemas `arguments` and `returns` and their shared `$defs`. If
+            instances differ, it comes from the first in `instances` that has a schema.
+
+        Cost:
+            Every call decodes the schema, which is at most `limits.SCHEMA_MAX` bytes.
         """
         for record in self._listed.get(service, ()):
             if endpoint in record.schemas:
@@ -342,25 +411,32 @@ class Discovery(Handle):
 
     @property
     def is_stale(self) -> bool:
-        """Whether this node has lost contact with most members, so that its view may be outdated.
+        """Whether this node has lost contact with most members, so its catalog may be out of date.
 
-        The instances of the lost members then stay listed as `unreachable`, for up to an hour.
+        The instances on the lost members then stay listed as `unreachable` for up to an hour.
         """
         return self._self_preservation.is_stale
 
     @any_thread
     def watch(self, service: str) -> Watch[tuple[Instance, ...]]:
-        """Watch the instances of `service`: the current ones, then the newest at each change."""
+        """Watch a service's instances. Thread-safe.
+
+        Args:
+            service: The service name.
+
+        Returns:
+            A `Watch` that yields the current tuple of instances, and the latest after each change.
+        """
         return self._watches.watch(service, lambda: self.instances(service))
 
     def _count_recent(self, service: str) -> int:
-        """Return the number of instances, with those whose nodes have died in the last minute."""
+        """Count a service's instances, including those whose nodes died in the last minute."""
         now = self._clock.now()
         count, expiry = self._recent.get(service, (0, -inf))
         if now < expiry:
             return count
         members = self._kernel.members.all()
-        # A dead node may only be cut off, unless a live one has taken over its name or address.
+        # A dead node may only be partitioned, unless a live one has taken its name or address.
         live = [member for member in members if member.state <= MemberState.SUSPECT]
         taken = {member.name for member in live} | {member.address for member in live}
         expiries = [
@@ -378,26 +454,29 @@ class Discovery(Handle):
 
     @any_thread
     def subscribe(self, service: str) -> Changes:
-        """Receive the changes of the instances of `service`, first the existing ones as created.
+        """Subscribe to the changes to a service's instances. Thread-safe.
 
-            async with node.discovery.subscribe("orders") as changes:
-                async for change in changes: ...
+        Existing instances are reported first, as `created`, so applying every change reproduces
+        `instances`. If you read slowly, several changes to one instance are coalesced.
 
-        Applying all changes gives the result of `instances`. A slow reader gets several changes of
-        an instance as one.
+        Args:
+            service: The service name.
+
+        Returns:
+            An async iterator of `Change` records, which is also an async context manager.
         """
         return Changes(self.watch(service), self._clock)
 
     def history(
         self, service: str = "", *, after: float = 0.0, limit: int = 100, offset: int = 0
     ) -> list[Change]:
-        """Return what this node has noticed in the last hour, the newest change first. No I/O.
+        """Return the changes that this node has seen in the last hour, newest first.
 
         Args:
-            service: Only changes of this service. Default: of all.
-            after: Only later changes [s since 1970].
-            limit: Maximum number of changes.
-            offset: Number of the newest changes to leave out.
+            service: If given, only return changes to this service.
+            after: If given, only return changes after this Unix time.
+            limit: The maximum number of changes to return. Defaults to 100.
+            offset: The number of changes to skip. Defaults to 0.
         """
         after = max(after, self._clock.wall() - HISTORY_MAX)
         found = (
@@ -411,16 +490,16 @@ class Discovery(Handle):
     def heartbeats(
         self, node: str = "", *, after: float = 0.0, limit: int = 100, offset: int = 0
     ) -> list[Heartbeat]:
-        """Return when this node last heard from the others, the newest heartbeat first. No I/O.
+        """Return when this node last heard from each of the others, most recent first.
 
-        Each node regularly exchanges messages with every other one. In a large cluster, minutes may
-        pass in between.
+        Every node exchanges gossip with every other in turn, so in a large cluster a healthy node's
+        heartbeat can be minutes old.
 
         Args:
-            node: Only the node with this id or name. Default: all.
-            after: Only later heartbeats [s since 1970].
-            limit: Maximum number of heartbeats.
-            offset: Number of the newest heartbeats to leave out.
+            node: If given, only return the node with this ID or name.
+            after: If given, only return heartbeats after this Unix time.
+            limit: The maximum number of heartbeats to return. Defaults to 100.
+            offset: The number of heartbeats to skip. Defaults to 0.
         """
         heard = self._kernel.members.gossip.core.last_heard()
         behind = self._clock.wall() - self._clock.now()
@@ -446,7 +525,7 @@ class Discovery(Handle):
         for member in members:
             if member.state in (MemberState.ALIVE, MemberState.SUSPECT) or member.node_id in kept:
                 services = self._read(member, records)
-                # A member is the same object until something about it changes.
+                # `Member` objects are only replaced when they change, so identity is enough.
                 last_seen, own = known.get(member.node_id, (None, ()))
                 if last_seen is not member:
                     health = health_of(member)
@@ -525,10 +604,10 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
 
 
 def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
-    """Return the ids of the nodes with a service; None, which means all nodes, if it is empty.
+    """Return the IDs of the nodes that run a service, or None (all nodes) if it is empty.
 
     Raises:
-        ValueError: No node has it.
+        ValueError: If no node runs the service.
     """
     if not service:
         return None

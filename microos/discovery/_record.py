@@ -1,4 +1,4 @@
-"""The record in which a node announces its services. It is always replaced as a whole."""
+"""The gossiped record in which a node announces its services. It is always replaced in full."""
 
 from typing import Annotated
 
@@ -14,34 +14,44 @@ _EndpointCount = msgspec.Meta(max_length=limits.ENDPOINTS_PER_SERVICE)
 
 
 def is_internal(service: str) -> bool:
-    """Return whether a service is part of microos itself. Such services are not listed."""
+    """Return whether a service belongs to microos itself, and so is hidden from listings."""
     return service.partition(".")[0] == "microos"
 
 
 class Subscription(msgspec.Struct, frozen=True, array_like=True):
-    """The messages that a service wants to receive."""
+    """A service's subscription to transient messages, as listed in `Instance.subscriptions`.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.on("order.*", group="mail")
+        ... async def notify(order_id: str) -> None: ...
+        >>> node.discovery.instances("mailer")[0].subscriptions
+        (Subscription(name='mailer.notify', patterns=('order.*',), group='mail'),)
+    """
 
     name: _Text
-    """Unique on its node."""
+    """The subscription's name, which is unique on its node."""
     patterns: Annotated[tuple[_Pattern, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)]
     group: _Text = ""
-    """One subscription of each group receives a message. Empty: this one always does."""
+    """The consumer group, of which only one subscriber receives each message. If empty, this
+    subscriber receives every message.
+    """
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One service instance, as its node announces it."""
+    """One service instance, as announced by its node."""
 
     name: _Text
     version: _Text = ""
     port: int = 0
-    """The port on which it listens; 0: the node's own port."""
+    """The port that it listens on, or 0 for the node's own."""
     labels: dict[_Text, _Text] = {}
     endpoints: Annotated[tuple[_Text, ...], _EndpointCount] = ()
     schemas: Annotated[dict[_Text, _Schema], _EndpointCount] = {}
-    """JSON schemas of arguments and result, by endpoint name. Not every endpoint has one."""
+    """JSON Schemas, keyed by endpoint name. Not every endpoint has one."""
     subscriptions: Annotated[tuple[Subscription, ...], _EndpointCount] = ()
     host: _Text = ""
-    """The host on which it listens; empty: the node's own host."""
+    """The host that it listens on, or an empty string for the node's own."""
 
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]

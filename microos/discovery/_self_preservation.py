@@ -1,18 +1,18 @@
-"""Decides which dead members stay in the view, because this node may be the one that is cut off.
+"""Self-preservation: keep dead members listed when this node may be the partitioned one.
 
 If more than half of the known members vanish within one suspicion timeout, a network failure is
-more likely than so many crashes. Their instances then stay listed as `unreachable`:
+more likely than that many crashes, so their instances stay listed as `unreachable`:
 
-    missing    suspects, and members that died without proof within the longest suspicion timeout
+    missing    suspects, and members declared dead without proof within the longest timeout
     stale      more than half of the known members are missing
-    kept       the missing members, if at least 2 are missing and the view is stale
+    retained   the missing members, if there are at least 2 and the view is stale
 
-The missing members are also kept until all suspects are decided, because the first ones die before
-the others are suspected. They are kept for one more suspicion timeout after half of the members are
-back, because the others often follow. An hour after its death each member is removed, so a lost
-zone does not stay listed forever (Netflix/eureka#941).
+Missing members are also retained until every suspicion is resolved, because the first are declared
+dead before the last are even suspected. After half of the members are back, the rest are retained
+for one more suspicion timeout, since they often follow. Each member is removed an hour after its
+death regardless, so that a lost zone doesn't stay listed forever (Netflix/eureka#941).
 
-A refused connection proves that the process itself has ended. Such a member is never missing.
+A refused connection proves that the process has exited, so such a member never counts as missing.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR, min_timeout
 from microos.settings import GossipSettings
 
 MISSING_MIN = 2
-"""A single missing member is removed, because single crashes are common."""
+"""A lone missing member is always removed, because single crashes are common."""
 
 RETENTION_MAX = 3600.0
-"""Longest time that a dead member is kept [s]."""
+"""The longest time for which a dead member is retained, in seconds."""
 
 
 class SelfPreservation:
-    """The missing members, as one node sees them."""
+    """Tracks which members are missing from this node's point of view."""
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
         self._missing: dict[NodeId, None] = {}
-        """Dead members that stay missing, however long ago they died."""
+        """Dead members that still count as missing, however long ago they died."""
         self._until = -inf
-        """When missing members are no longer kept [s]. inf: as long as the view is stale."""
+        """When to stop retaining the missing members. This is `inf` while the view is stale."""
         self.is_stale = False
         """Whether most of the known members are missing."""
 
     def update(self, members: Sequence[GossipMember], now: float) -> Mapping[NodeId, float]:
-        """Return the dead members to keep, each with the time when that ends [s]."""
+        """Return the dead members to retain, mapped to the time at which each one expires."""
         known = [member for member in listed_members(members) if not member.is_client]
         alive = sum(member.state is MemberState.ALIVE for member in known)
         suspects = sum(member.state is MemberState.SUSPECT for member in known)

@@ -1,4 +1,4 @@
-"""Services: handlers that are declared at import and served by an open node."""
+"""Declaring services and their RPC handlers, and calling remote endpoints."""
 
 from typing import TYPE_CHECKING
 

@@ -1,14 +1,13 @@
-"""The node and the call that the running code belongs to.
+"""Tracks the node and the call that the running code belongs to.
 
-    current_node()  1. the node whose handler runs here (a context variable)
-                    2. the only open node of this process
-                    3. the only node of `blocking.lazy`, which opens now
+    current_node()  1. the node whose handler is running (a context variable)
+                    2. the only open node in this process
+                    3. the only `blocking.lazy` node, which is opened on demand
                     4. RuntimeError
 
-A context variable alone is not enough: ASGI servers run lifespan and requests as
-sibling tasks, so a request may not see a value that lifespan has set
-(Kludex/uvicorn#1151). Therefore `nodes` lists the open nodes of this process. Only
-`current_node` reads it.
+A context variable isn't enough by itself, because ASGI servers run the lifespan and requests as
+sibling tasks, so a request may not see a value set during the lifespan (Kludex/uvicorn#1151).
+That's why `nodes` lists the open nodes in this process. Only `current_node` reads it.
 """
 
 import os
@@ -25,41 +24,52 @@ from microos._security.access import Identity, _acting, acting_as
 from microos.router._call import HandlerDeadline, current_deadline
 
 nodes: dict[Any, None] = {}
-"""The open nodes, oldest first. `Any`, because `Node` is defined in a higher layer."""
+"""The open nodes, oldest first. Typed as `Any` because `Node` is defined in a higher layer."""
 
 os.register_at_fork(after_in_child=nodes.clear)
 
 lazy_nodes: WeakKeyDictionary[Any, Callable[[Any], Any]] = WeakKeyDictionary()
-"""The nodes of `blocking.lazy`, each with the function that opens it."""
+"""Maps each `blocking.lazy` node to the function that opens it."""
 
 
 class Call(msgspec.Struct, frozen=True):
-    """The incoming call that a handler answers."""
+    """The context of the incoming call that a handler is serving, as returned by `current_call`.
+
+    Example:
+        >>> orders = microos.Service("orders")
+        >>> @orders.rpc
+        ... async def describe() -> str:
+        ...     call = microos.current_call()
+        ...     return f"{call.endpoint}, attempt {call.attempt}"
+        >>> await node.call(describe)
+        'orders.describe, attempt 1'
+    """
 
     caller: str
-    """The calling service, known from the link and never taken from metadata. Empty if the calling
-    program has no service."""
+    """The name of the calling service, or an empty string if the caller has none. It comes from the
+    connection and can't be set through metadata.
+    """
 
     deadline: float
-    """When the caller stops waiting, on this node's clock [s]; `inf` if never."""
+    """When the caller stops waiting, in seconds on this node's monotonic clock, or `inf`."""
 
     metadata: Mapping[str, str]
-    """Set by the caller's middleware. Keys compare without case."""
+    """The metadata set by the caller's middleware. Its keys are case-insensitive."""
 
     attempt: int
-    """Which attempt of the logical call this is, from 1."""
+    """The attempt number, which starts at 1 and increases with each retry or hedge."""
 
     endpoint: str
-    """`service.function`."""
+    """The endpoint name, as `service.function`."""
 
     reply_metadata: dict[str, str] = {}
-    """Sent with the answer, for the caller's middleware. Handlers may fill it."""
+    """Metadata to send back with the response. The caller's middleware can read what you add."""
 
     identity: Identity | None = None
-    """The account for which the call is made, from its token; None without a valid one."""
+    """The account on whose behalf the call is made, or None if it has no valid token."""
 
     node: str = ""
-    """Id of the calling node, known from the link."""
+    """The ID of the calling node, taken from the connection."""
 
 
 _call: ContextVar["call_context | None"] = ContextVar("current_call", default=None)
@@ -67,10 +77,10 @@ _node: ContextVar[Any] = ContextVar("current_node", default=None)
 
 
 def current_call() -> Call:
-    """Return the call that the running handler answers.
+    """Return the `Call` that the running handler is serving.
 
     Raises:
-        RuntimeError: No handler runs here, or the handler that started this task has returned.
+        RuntimeError: If called outside a handler, or from a task whose handler has returned.
     """
     context = _call.get()
     call = None if context is None else context.call
@@ -83,12 +93,12 @@ def current_call() -> Call:
 
 
 def current_node() -> Any:
-    """Return the node whose handler runs here, else the only open node of this process.
+    """Return the node that is running the current handler, or else the process's only open node.
 
-    If none is open, this opens the node of `blocking.lazy`, provided that there is exactly one.
+    If no node is open and exactly one was created with `blocking.lazy`, that node is opened.
 
     Raises:
-        RuntimeError: No handler runs here, and no node or several nodes are open.
+        RuntimeError: If called outside a handler while no node, or more than one, is open.
     """
     node = _node.get()
     if node is not None:
@@ -108,21 +118,20 @@ def current_node() -> Any:
 
 
 def register_node(node: Any) -> None:
-    """Register `node` as open."""
     nodes[node] = None
 
 
 def unregister_node(node: Any) -> None:
-    """Remove `node` from the open nodes. Harmless if it is not registered."""
+    """Remove `node` from the open nodes, if it is among them."""
     nodes.pop(node, None)
 
 
 class call_context(HandlerDeadline):
-    """Make `node` and `call` the current ones; the call's deadline then limits nested calls.
+    """Makes `node` and `call` current, so that the call's deadline propagates to nested calls.
 
-    They become current when the object is made, and the end of the block restores the previous
-    ones. It also ends the call and its identity for tasks that the handler has left running. A
-    class is cheaper than a generator here, and every handler runs inside one.
+    They become current on construction, and leaving the block restores the previous values. It also
+    ends the call and its identity for any tasks that the handler left running. This is a class
+    because every handler runs inside one, and a generator-based context manager is slower.
     """
 
     __slots__ = ("_acting", "_call_token", "_deadline_token", "_node_token", "_user_token", "call")
@@ -144,7 +153,7 @@ class call_context(HandlerDeadline):
         if kind is None:
             self._end()
         else:
-            after_abandoned(self._end)  # A cancelled `def` handler runs on in its thread.
+            after_abandoned(self._end)  # A cancelled `def` handler keeps running.
         _acting.reset(self._user_token)
         current_deadline.reset(self._deadline_token)
         _call.reset(self._call_token)

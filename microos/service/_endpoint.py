@@ -1,13 +1,13 @@
-"""A declared handler as an endpoint: its name, its options, and the encoding of its calls.
+"""Endpoints: the name, options and serialization of a declared handler.
 
-`TypedContract` is what a caller needs, `Endpoint` adds what the callee needs.
+`TypedContract` holds what a caller needs, and `Endpoint` adds what the callee needs.
 
     caller   encode(arguments) ──bytes──▶ arguments(body) ──▶ handler    callee
              decode(body)      ◀──bytes── result(value)   ◀──
 
-The caller uses an endpoint as the router's `Contract`. The callee validates in both directions: the
-arguments before the handler runs, and the result before it is sent. All four steps run application
-code, so they belong in the application's thread.
+The caller passes an endpoint to the router as its `EndpointContract`. The callee validates both the
+arguments, before the handler runs, and the result, before it is sent. All four steps run
+application code, so they belong in the application's thread.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 class EncodedContract(msgspec.Struct, frozen=True):
-    """The `Contract` of a call whose only argument is its encoded body. It returns bytes."""
+    """An `EndpointContract` that takes an already encoded body and returns raw bytes."""
 
     name: str
     idempotent: bool
@@ -49,15 +49,16 @@ class EncodedContract(msgspec.Struct, frozen=True):
 
 
 class TypedContract:
-    """The router's `Contract` of an endpoint whose result has a declared type. Immutable.
+    """An immutable `EndpointContract` with a declared result type.
 
     Args:
-        returns: Type of the result, or of each item if `yields`.
+        returns: The type of the result, or of each item if `yields` is true.
         yields: Whether the endpoint returns a stream.
 
     Raises:
-        TypeError: The type is not supported.
-        ValueError: The name is not `service.function`, or too long, or the timeout is not positive.
+        TypeError: If the type isn't supported.
+        ValueError: If the name is too long or not `service.function`, or the timeout isn't
+            positive.
     """
 
     flags = 0
@@ -94,10 +95,10 @@ class TypedContract:
     def without_stream(
         self, arguments: tuple[Any, ...]
     ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
-        """Return (the arguments to encode, the async iterator among them, if there is one).
+        """Split the arguments into those to encode and the async iterator, if there is one.
 
         Raises:
-            TypeError: There are several.
+            TypeError: If more than one argument is an async iterator.
         """
         for argument in arguments:  # Hot path: most calls have no stream.
             if hasattr(argument, "__aiter__"):
@@ -110,15 +111,15 @@ class TypedContract:
         return tuple(a for a in arguments if a is not streams[0]), streams[0]
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        """Return the body of a call with these arguments. The callee checks their types.
+        """Encode the arguments as a request body, leaving type checks to the callee.
 
         Raises:
-            TypeError: One of them cannot be encoded.
+            TypeError: If an argument can't be encoded.
         """
         return encode([msgspec.Raw(UNTYPED.encode_argument(each, self.name)) for each in arguments])
 
     def encode_item(self, item: Any) -> bytes:
-        """Return an item of the stream that the caller sends. Raises like `encode`."""
+        """Encode one item of the caller's stream. Raises the same errors as `encode`."""
         try:
             return self._item_codec.encode_argument(item, self.name)
         except InvalidValueError as error:
@@ -134,10 +135,10 @@ class TypedContract:
         )
 
     def decode(self, body: bytes) -> Any:
-        """Return the result in the body of an answer.
+        """Decode the result from a response body.
 
         Raises:
-            RemoteProtocolError: It is not of the declared type.
+            RemoteProtocolError: If the result isn't of the declared type.
         """
         if self.yields:
             return None  # The stream has ended.
@@ -152,14 +153,14 @@ class TypedContract:
 
 
 class Endpoint(TypedContract):
-    """A declared handler. Immutable. `Service.rpc` describes the options.
+    """An immutable description of a declared handler. See `Service.rpc` for the options.
 
     Args:
-        function: The name of the endpoint within its service. Default: that of the handler.
+        function: The endpoint's name within its service. Defaults to the handler's name.
 
     Raises:
-        TypeError: The function cannot be an endpoint.
-        ValueError: The name is too long, or the timeout is not positive.
+        TypeError: If the function isn't a valid handler.
+        ValueError: If the name is too long or the timeout isn't positive.
     """
 
     def __init__(
@@ -179,7 +180,7 @@ class Endpoint(TypedContract):
         name = f"{service}.{self.function}"
         signature = types.signature(name, handler)
         self.schema = types.schema(name, signature)
-        """JSON schema of the arguments and the result. Equal types give equal bytes."""
+        """The JSON Schema of the arguments and result, encoded deterministically."""
         super().__init__(
             name,
             signature.returns,
@@ -194,11 +195,11 @@ class Endpoint(TypedContract):
         self.public = public
         streams = [i for i, parameter in enumerate(signature.parameters) if parameter.is_stream]
         self.stream_index = streams[0] if streams else None
-        """Position of the parameter that is a stream; None if there is none."""
+        """The position of the stream parameter, if there is one."""
         self.takes = signature.parameters[streams[0]].kind if streams else None
-        """Type of its items."""
+        """The item type of the stream parameter."""
         self.parameters = tuple(p for p in signature.parameters if not p.is_stream)
-        """Without the stream."""
+        """All parameters except the stream."""
         self._item_codec = codec_of(self.takes, name)
         self._set_arguments()
 
@@ -207,15 +208,15 @@ class Endpoint(TypedContract):
         self._has_field_defaults = any(parameter.field for parameter in self.parameters)
         self._codecs = [codec_of(parameter.kind, self.name) for parameter in self.parameters]
 
-    # At the caller.
+    # Caller side.
 
     def without_stream(
         self, arguments: tuple[Any, ...]
     ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
-        """Return (the arguments to encode, the async iterator among them, if there is one).
+        """Split the arguments into those to encode and the async iterator, if there is one.
 
         Raises:
-            TypeError: The stream is missing, or is no async iterator.
+            TypeError: If the stream argument is missing or isn't an async iterator.
         """
         index = self.stream_index
         if index is None:
@@ -229,11 +230,11 @@ class Endpoint(TypedContract):
         return (*arguments[:index], *arguments[index + 1 :]), stream
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        """Return the body of a call with these arguments.
+        """Encode the arguments as a request body.
 
         Raises:
-            TypeError: There are too few or too many, or one cannot be encoded.
-            RejectedError: A dict or an ORM object in place of a record is not valid.
+            TypeError: If the number of arguments is wrong, or one can't be encoded.
+            RejectedError: If a dict or ORM object passed in place of a record fails validation.
         """
         if not self._required <= len(arguments) <= len(self.parameters):
             raise TypeError(f"{self.name}: expected {self._arity}, found {len(arguments)}")
@@ -245,13 +246,13 @@ class Endpoint(TypedContract):
             raise self._invalid_argument(len(parts), error) from None
         return encode(parts)
 
-    # At the callee.
+    # Callee side.
 
     def check_streams(self, flags: int) -> None:
-        """Compare the streams that a caller expects with those of the handler.
+        """Check that the caller and the handler agree on which sides stream.
 
         Raises:
-            RejectedError: `bad_request`: they differ.
+            RejectedError: With reason `bad_request`, if they don't.
         """
         fault = ""
         if bool(flags & RETURNS_ITEMS) != self.yields:
@@ -274,11 +275,11 @@ class Endpoint(TypedContract):
             )
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
-        """Return the arguments in the body of a call, without those left to their defaults.
+        """Decode the arguments from a request body, omitting those left at their defaults.
 
         Raises:
-            RejectedError: `bad_request`: they are not of the declared types. The fact `path` names
-                the place, e.g. `$[0].id`.
+            RejectedError: With reason `bad_request`, if validation fails. The `path` fact locates
+                the invalid value, as in `$[0].id`.
         """
         try:
             parts = _split_json_arguments(body) if is_json else _split_arguments(body)
@@ -293,12 +294,12 @@ class Endpoint(TypedContract):
                 arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
-        if self._has_field_defaults:  # Left to itself, the handler would get a `FieldInfo`.
+        if self._has_field_defaults:  # Otherwise the handler would get a `FieldInfo`.
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
 
     def decode_item(self, item: msgspec.Raw) -> Any:
-        """Return an item of the stream that the handler takes, or raise `InvalidValueError`."""
+        """Decode one item of the incoming stream, or raise `InvalidValueError`."""
         return self._item_codec.decode(item)
 
     def _invalid_argument(self, index: int, error: InvalidValueError) -> RejectedError:
@@ -319,17 +320,17 @@ class Endpoint(TypedContract):
         return f"{least} arguments" if least == most else f"{least}..{most} arguments"
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
-        """Return a result or an item, encoded. A subclass is reduced to the declared type.
+        """Encode a result or stream item. Subclass instances are narrowed to the declared type.
 
         Raises:
-            TypeError: The value is not of the type that the handler declares to return.
+            TypeError: If the value doesn't match the handler's return annotation.
         """
         codec = self.result_codec
         try:
             return codec.render(value, self.name) if is_json else codec.encode(value, self.name)
         except TypeError as error:
             if not isinstance(error.__cause__, InvalidValueError):
-                raise  # A property of the value raised it.
+                raise  # This came from one of the value's properties.
             raise TypeError(
                 f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
                 f"returned something else: {error.__cause__}; return what it declares"
@@ -337,9 +338,9 @@ class Endpoint(TypedContract):
 
 
 class JsonContract(msgspec.Struct, frozen=True):
-    """The `Contract` of an endpoint whose arguments and result are JSON texts. Immutable.
+    """An immutable `EndpointContract` that sends and receives JSON, including stream items.
 
-    It needs no types: the callee knows them. The items of a stream are JSON texts, too.
+    It needs no type information, because the callee does the validation.
     """
 
     name: str
@@ -351,9 +352,9 @@ class JsonContract(msgspec.Struct, frozen=True):
     returns = bytes
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        """Return the body of a call."""
+        """Encode the arguments as a JSON array."""
         return msgspec.json.encode(arguments)
 
     def decode(self, body: bytes) -> Any:
-        """Return the result as a JSON text."""
+        """Return the result as raw JSON."""
         return body

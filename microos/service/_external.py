@@ -1,4 +1,4 @@
-"""HTTP services that do not use microos: their address, and a health check by one request."""
+"""Addresses and HTTP health checks for external services that don't use microos."""
 
 from collections.abc import Callable
 from urllib.error import HTTPError
@@ -8,16 +8,16 @@ from urllib.request import ProxyHandler, build_opener
 from microos._base.types import Address
 
 TIMEOUT = 2.0
-"""Longest wait for each part of an answer [s]."""
+"""The socket timeout for a health check, in seconds."""
 
 PORTS = {"http": 80, "https": 443}
 
 
 def parse_address(service: str, url: str) -> Address:
-    """Return the host and the port of a URL.
+    """Return the host and port of a URL.
 
     Raises:
-        ValueError: It is no HTTP URL.
+        ValueError: If it isn't an HTTP or HTTPS URL.
     """
     try:
         parts = urlsplit(url)
@@ -32,8 +32,8 @@ def parse_address(service: str, url: str) -> Address:
 
 
 def health_check(url: str) -> Callable[[], None]:
-    """Return a function that raises unless a request of `url` succeeds."""
-    # Proxies are for requests to the internet.
+    """Return a health check that raises unless a GET request to `url` succeeds."""
+    # Bypass any configured proxy, which is meant for internet traffic.
     opener = build_opener(ProxyHandler({}))
 
     def http() -> None:

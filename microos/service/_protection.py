@@ -1,15 +1,15 @@
-"""Refuse calls that a service cannot or should not answer: limits of its rate and of its load.
+"""Overload protection: rate limiting and adaptive load shedding.
 
-`RateLimiter` lets `rate` calls a second through, and `burst` at once. It is a leaky bucket that
-stores one number: the time at which all calls so far would have been due. A limit for all instances
-together is divided by their number. So it needs no messages and holds for any distribution of the
-callers, as long as each instance gets enough calls. For a minute, an instance whose node has died
-keeps its part: the node may only be cut off, and still answer callers on its side.
+`RateLimiter` admits `rate` calls per second, in bursts of up to `burst`. It is a leaky bucket that
+stores a single number, the theoretical arrival time of the next call. A shared limit is divided
+evenly among the instances, so it needs no coordination and holds however the callers are
+distributed, as long as each instance receives enough calls. An instance whose node has died keeps
+its share for a minute, because it may only be partitioned and still be serving callers on its side.
 
-`ConcurrencyLimiter` limits how many calls of a service run at once. The limit adapts: it falls by a
-tenth if most calls need more than half of the time that their callers allow, and rises by one for
-each round of calls that end in time. So the calls that are accepted end before their callers give
-up. A few callers that allow too little time do not reduce the limit.
+`ConcurrencyLimiter` caps a service's concurrent calls, adapting the limit so that the calls it
+admits finish before their deadlines. The limit drops by 10% when most calls use more than half
+their time budget, and grows by one for each round of calls that finish in time. A few callers with
+overly short timeouts don't reduce it.
 
 Source: ITU-T I.371, annex A, the generic cell rate algorithm (GCRA); Jacobson, "Congestion
 avoidance and control" (SIGCOMM 1988), additive increase and multiplicative decrease.
@@ -29,32 +29,32 @@ from microos.rpc.messages import HandlerResponse
 
 INITIAL_LIMIT = 20.0
 LIMIT_MIN, LIMIT_MAX = 2.0, 1000.0
-"""Calls of a service that may run at once: at first, and the limits of this limit."""
+"""The bounds of a service's adaptive concurrency limit."""
 
 LATE_FRACTION = 0.5
-"""A call is late if it needs more than this share of the time that its caller allows."""
+"""A call counts as late if it uses more than this fraction of its time budget."""
 
 DECREASE_FACTOR = 0.9
 
 SMOOTHING = 0.1
-"""Weight of the newest call in moving averages."""
+"""The weight of the newest call in the moving averages."""
 
 
 class RateLimit(msgspec.Struct, frozen=True):
-    """The options of `Service.rpc` for a rate limit.
+    """The rate-limiting options of `Service.rpc`.
 
     Raises:
-        ValueError: A number is too small.
+        ValueError: If `rate` or `burst` is too small.
     """
 
     rate: float
-    """Calls a second."""
+    """Calls per second."""
     burst: int
-    """Calls that may arrive at once."""
+    """The largest burst of calls that is admitted without delay."""
     shared: bool = False
     """Whether all instances share the limit."""
     wait: bool = False
-    """Whether calls wait for their turn."""
+    """Whether excess calls are delayed rather than rejected."""
 
     def __post_init__(self) -> None:
         if not 0.0 < self.rate < inf or self.burst < 1:
@@ -64,10 +64,10 @@ class RateLimit(msgspec.Struct, frozen=True):
 
 
 class RateLimiter:
-    """Limits the calls of one endpoint.
+    """Enforces the rate limit of one endpoint.
 
     Args:
-        instances: Returns the number of instances that share the limit. It runs for every call.
+        instances: Returns how many instances share the limit. It runs on every call.
     """
 
     def __init__(
@@ -78,10 +78,10 @@ class RateLimiter:
         self._instances = instances
         self._clock = clock
         self._due = -inf
-        """When all calls so far would have been due at an even rate [s]."""
+        """The theoretical arrival time of the next call, if calls were evenly spaced."""
 
     def protect(self, handler: Handler) -> Handler:
-        """Return a handler that refuses the calls above the limit, or lets them wait."""
+        """Wrap a handler so that calls above the limit are rejected or delayed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             turn = self.turn(self._clock.now(), call.deadline)
@@ -92,17 +92,18 @@ class RateLimiter:
         return limited
 
     def turn(self, now: float, deadline: float) -> float | None:
-        """Return when a call that arrives now may run [s]; None: at once.
+        """Admit a call and return when it may start, or None if it can start immediately.
 
         Raises:
-            OverloadedError: `rate_limit`: not before its deadline, or calls do not wait.
+            OverloadedError: With reason `rate_limit`, if the call can't wait or would miss its
+                deadline.
         """
         limit = self._limit
         count = max(1, self._instances()) if limit.shared else 1
         interval = count / limit.rate
         due = max(self._due, now)
         wait = due - now - (max(1.0, limit.burst / count) - 1.0) * interval
-        # Sums of intervals are not exact.
+        # Allow for floating-point error in the accumulated intervals.
         if wait > 1e-9 and not (limit.wait and now + wait < deadline):
             raise OverloadedError(
                 f"{self._endpoint} accepts {limit.rate:g} calls a second; call again in "
@@ -115,7 +116,7 @@ class RateLimiter:
 
 
 class ConcurrencyLimiter:
-    """Limits how many calls of one service run at once."""
+    """Enforces an adaptive limit on one service's concurrent calls."""
 
     def __init__(self, service: str, clock: Clock) -> None:
         self._service = service
@@ -124,12 +125,12 @@ class ConcurrencyLimiter:
         self._running = 0
         self._reduced_at = -inf
         self._mean_duration = 0.0
-        """Moving average of the duration of a call [s]."""
+        """The moving average of call durations, in seconds."""
         self._late = 0.0
-        """Moving share of the calls that are late."""
+        """The moving fraction of calls that are late."""
 
     def protect(self, handler: Handler) -> Handler:
-        """Return a handler that refuses calls while too many run."""
+        """Wrap a handler so that calls above the concurrency limit are shed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             if self._running >= self.limit:
@@ -155,7 +156,7 @@ class ConcurrencyLimiter:
         is_late = elapsed > LATE_FRACTION * (deadline - started)
         self._late += SMOOTHING * (is_late - self._late)
         if is_late:
-            # Calls that began earlier say nothing about the reduced limit.
+            # Calls that started before the last decrease say nothing about the new limit.
             if self._late > 0.5 and started >= self._reduced_at:
                 self.limit = max(LIMIT_MIN, self.limit * DECREASE_FACTOR)
                 self._reduced_at = started + elapsed

@@ -1,13 +1,13 @@
-"""Declare an endpoint by name and type, to call it without importing its handler.
+"""Client stubs, which let you call an endpoint without importing its handler.
 
     @microos.remote("payments.charge", idempotent=True)
     async def charge(order_id: str, card: str, amount_cents: int) -> Receipt:
-        raise NotImplementedError  # Never runs; type checkers want a body.
+        raise NotImplementedError  # Never runs, but type checkers require a body.
 
     receipt = await node.call(charge, "o-1", "4711", 995)
-    receipt = await charge("o-1", "4711", 995)              by current_node()
+    receipt = await charge("o-1", "4711", 995)  # Uses current_node().
 
-The short form names only the result, so type checkers accept any arguments:
+The short form only declares the result type, so type checkers accept any arguments:
 
     charge = microos.remote("payments.charge", returns=Receipt)
     tail = microos.remote("logs.tail", yields=Line)
@@ -34,13 +34,13 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 DECLARATION = "__microos_endpoint__"
-"""The attribute under which a remote or a declared handler carries its contract."""
+"""The attribute that holds the contract of a stub or a declared handler."""
 
 
 class _RemoteBase:
     def __init__(self, contract: TypedContract) -> None:
         self.name = contract.name
-        """The endpoint, as `service.function`."""
+        """The endpoint name, as `service.function`."""
         setattr(self, DECLARATION, contract)
 
     def __repr__(self) -> str:
@@ -48,40 +48,76 @@ class _RemoteBase:
 
 
 class Remote(_RemoteBase, Generic[R]):
-    """An endpoint declared by its caller. Immutable. Made by `remote`."""
+    """A client stub for an endpoint that returns a single result.
+
+    Don't instantiate this class; use `remote` with `returns=`. You can pass a stub to `Node.call`,
+    or call it directly to use the current node. Stubs are immutable.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> count_stock = microos.remote("stock.count", returns=int)
+        >>> await node.call(count_stock, "book")
+        5
+    """
 
     def __call__(self, *arguments: Any) -> Coroutine[Any, Any, R]:
-        """Call the endpoint through the current node, as `node.call` does.
+        """Call the endpoint through the current node, and return an awaitable for the result.
+
+        Errors and cancellation behave as for `Node.call`.
+
+        Args:
+            arguments: The handler's positional arguments.
 
         Raises:
-            RuntimeError: There is no current node.
+            RuntimeError: If there is no current node.
         """
         call: Coroutine[Any, Any, R] = current_node().call(self, *arguments)
         return call
 
 
 class RemoteStream(_RemoteBase, Generic[T]):
-    """A streaming endpoint declared by its caller. Immutable. Made by `remote`."""
+    """A client stub for a server-streaming endpoint.
+
+    Don't instantiate this class; use `remote` with `yields=`. You can pass a stub to `Node.call`,
+    or call it directly to use the current node. Stubs are immutable.
+
+    Example:
+        >>> from collections.abc import AsyncIterator
+        >>> sales = microos.Service("sales")
+        >>> @sales.rpc
+        ... async def export(month: str) -> AsyncIterator[int]:
+        ...     yield 995
+        ...     yield 1200
+        >>> export_sales = microos.remote("sales.export", yields=int)
+        >>> [cents async for cents in node.call(export_sales, "2026-12")]
+        [995, 1200]
+    """
 
     def __call__(self, *arguments: Any) -> Stream[T]:
-        """Call the endpoint through the current node; return the stream of its results.
+        """Call the endpoint through the current node, and return a `Stream` of its results.
+
+        Args:
+            arguments: The handler's positional arguments.
 
         Raises:
-            RuntimeError: There is no current node.
+            RuntimeError: If there is no current node.
         """
         stream: Stream[T] = current_node().call(self, *arguments)
         return stream
 
 
 class RemoteDecorator(msgspec.Struct, frozen=True):
-    """What `remote` returns without a type: put it above a function."""
+    """The decorator that `remote` returns when it isn't given a result type."""
 
     name: str
     idempotent: bool
     timeout: float | None
 
     def __call__(self, function: F) -> F:
-        """Return a function that calls the endpoint that `function` describes."""
+        """Return a stub for the endpoint whose signature `function` describes."""
         service, _, endpoint = self.name.rpartition(".")
         declaration = Endpoint(
             service, function, function=endpoint, idempotent=self.idempotent, timeout=self.timeout
@@ -123,24 +159,40 @@ def remote(
     idempotent: bool = False,
     timeout: float | None = None,
 ) -> Any:
-    """Declare an endpoint that other nodes serve, to call it by name.
+    """Declare a client stub for an endpoint, so that you can call it without importing its handler.
 
-    Put it above a function whose type hints describe the endpoint; its body never runs. Or name the
-    type of the result: then type checkers accept any arguments.
+    Use this as a decorator on a function whose annotations describe the endpoint; the body never
+    runs. Alternatively, pass `returns` or `yields` to declare only the result type, in which case
+    type checkers accept any arguments.
 
     Args:
-        name: `service.function`.
-        returns: Type of the result. A union such as `Receipt | None` is checked at run time,
-            but mypy cannot infer it and takes the result for `Any`.
-        yields: In place of `returns`: the endpoint returns a stream, and this is the type of its
-            items.
-        idempotent: A second call changes nothing, so a call may be retried and hedged.
-        timeout: How long a call may take [s]; None: `settings.rpc.timeout`, or without end if it
-            is a stream.
+        name: The endpoint name, as `"service.function"`.
+        returns: The result type. A union such as `Receipt | None` is validated at run time, but
+            mypy can't infer it and treats the result as `Any`.
+        yields: The item type of a server-streaming endpoint. Use this instead of `returns`.
+        idempotent: Whether repeating a call has no further effect, so that it can safely be retried
+            and hedged. Defaults to False.
+        timeout: The default timeout for calls, in seconds. If None, the `rpc.timeout` setting
+            applies, except that streams have no timeout.
+
+    Returns:
+        A `Remote` if you pass `returns`, a `RemoteStream` if you pass `yields`, and otherwise a
+        decorator.
 
     Raises:
-        ValueError: The name is invalid, or the timeout is not positive.
-        TypeError: A type is not supported, or both `returns` and `yields` are given.
+        ValueError: If the name is invalid or the timeout isn't positive.
+        TypeError: If a type isn't supported, or you pass both `returns` and `yields`.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> @microos.remote("stock.count", idempotent=True)
+        ... async def count_stock(item: str) -> int:
+        ...     raise NotImplementedError
+        >>> await node.call(count_stock, "book")
+        5
     """
     if returns is UNSET and yields is UNSET:
         return RemoteDecorator(name, idempotent, timeout)
@@ -157,10 +209,10 @@ def remote(
 
 
 def contract_of(callee: object) -> TypedContract:
-    """Return the contract of a remote or of a declared handler.
+    """Return the contract of a stub or a declared handler.
 
     Raises:
-        TypeError: `callee` is neither.
+        TypeError: If `callee` is neither.
     """
     declared = getattr(callee, DECLARATION, None)
     if isinstance(declared, TypedContract):

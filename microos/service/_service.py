@@ -1,4 +1,4 @@
-"""A service: a named group of endpoints, declared at import and served once a node is open.
+"""Services: named groups of endpoints, declared at import time and served once a node is open.
 
     payments = microos.Service("payments", version="2.0.1")
 
@@ -14,8 +14,8 @@
     @payments.leader_task
     async def settle() -> None: ...
 
-The decorator returns the function unchanged, so tests can call it directly. An attribute
-of the function holds its `Endpoint`, here `payments.charge`.
+The decorators return the function itself, so tests can call it directly. Its `Endpoint`, such as
+`payments.charge`, is stored in a function attribute.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from microos.service._types import is_async
 from microos.sync._leader_task import LeaderTask
 
 H = TypeVar("H", bound=Callable[..., Any])
-"""A handler."""
+"""An RPC handler."""
 
 MESSAGE_TIMEOUT = 60.0
-"""[s]"""
+"""The default timeout for message handlers, in seconds."""
 
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
-"""A handler of messages."""
+"""A message handler."""
 
 C = TypeVar("C", bound=Callable[[], Coroutine[Any, Any, str | None] | str | None])
 """A health check."""
@@ -58,7 +58,7 @@ L = TypeVar("L", bound=Callable[..., Any])
 
 
 class _SubscriberEndpoint(Endpoint):
-    """A handler of messages or events. What it returns is ignored."""
+    """The endpoint for a message or event handler, whose return value is ignored."""
 
     def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
         super().__init__(service, handler, internal=True, timeout=timeout)
@@ -70,7 +70,7 @@ class _SubscriberEndpoint(Endpoint):
         self._set_arguments()
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
-        """Return the arguments, with the value in the event, which is sent without it."""
+        """Decode the arguments, and put the value back into the event that was sent without it."""
         found = super().arguments(body, is_json=is_json)
         if isinstance(found[-1], Event):
             found = (found[0], msgspec.structs.replace(found[-1], value=found[0]))
@@ -81,28 +81,42 @@ class _SubscriberEndpoint(Endpoint):
 
 
 class Service:
-    """A named group of endpoints.
+    """A named group of RPC endpoints, message handlers, health checks and leader tasks.
+
+    Declare handlers with the service's decorators, then pass the service to `open` to serve it.
+    Every node that does so becomes an instance of the service.
 
     Args:
-        name: 1..128 characters, including the dot and the function name of each endpoint.
-        version: Calls go to instances of every version, unless they select one or are split
-            (`node.routes`).
-        labels: Short text pairs that are announced with the service.
-        adaptive_limit: Refuse calls while so many run that their callers would give up first. Other
-            instances are called instead. Not for handlers that usually need more than half of their
-            timeout.
+        name: The service name, 1 to 128 characters long. The same limit applies to each full
+            endpoint name, `service.function`.
+        version: The version to announce. Defaults to `"0"`. Calls go to every version unless they
+            select one or you split the traffic with `node.routes`.
+        labels: Optional string key-value pairs to announce, which callers can select by.
+        adaptive_limit: Whether to shed load when queueing would make calls miss their deadlines.
+            Shed calls are retried on other instances. Don't enable this if handlers usually need
+            more than half their timeout. Defaults to False.
 
     Raises:
-        TypeError: Name or version is not a text.
-        ValueError: The name is empty, too long or reserved.
+        TypeError: If `name` or `version` is not a string.
+        ValueError: If `name` is empty, too long or reserved.
+
+    Example:
+        >>> greeter = microos.Service("greeter", version="1.0")
+        >>> @greeter.rpc(idempotent=True)
+        ... async def greet(name: str) -> str:
+        ...     return f"Hello, {name}!"
+        >>> async with microos.aio.open(greeter) as node:
+        ...     print(await node.call(greet, "Ann"))
+        Hello, Ann!
     """
 
     _is_reserved = False
-    """Whether this is a service of microos itself."""
+    """Whether this is one of microos's internal services."""
 
     _passes_errors_through = False
-    """Whether microos errors of its handlers reach callers unchanged. Only for services of microos
-    whose handlers never raise `UnavailableError` after a side effect."""
+    """Whether microos errors raised by handlers reach the caller unchanged. This is only safe for
+    internal services whose handlers never raise `UnavailableError` after a side effect.
+    """
 
     def __init__(
         self,
@@ -129,15 +143,15 @@ class Service:
         self.labels: Mapping[str, str] = MappingProxyType(dict(labels or {}))
         """The labels that this instance announces."""
         self.adaptive_limit = adaptive_limit
-        """Whether it sheds load when queueing would make calls miss their deadlines."""
+        """Whether the service sheds load when queueing would make calls miss their deadlines."""
         self._endpoints: dict[str, Endpoint] = {}
         self._subscriptions: dict[str, Subscription] = {}
         self._durable: dict[str, DurableSubscription] = {}
-        """By function."""
+        """Keyed by function name."""
         self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._address = Address("", 0)
-        """Where an external service listens. Empty: at its node."""
+        """The address of an external service. If empty, the node's own address is announced."""
 
     @classmethod
     def external(
@@ -149,22 +163,34 @@ class Service:
         version: str = "0",
         labels: Mapping[str, str] | None = None,
     ) -> Service:
-        """Declare an HTTP service that does not use microos, so that all nodes can find it.
+        """Declare an HTTP service that doesn't use microos, so that every node can discover it.
 
-            billing = Service.external("billing", "http://10.0.0.9:8080", health="/healthz")
-
-        While a node is open with it, `node.discovery.instances(name)` has an instance with its
-        address and the label `url`. If several nodes declare it, each announces an instance.
+        While a node is open with this service, `node.discovery.instances(name)` includes an
+        instance with its address and a `url` label. If several nodes declare it, each announces an
+        instance.
 
         Args:
-            url: The base URL.
-            health: A path below `url` that the node requests every 10 s. The service is critical if
-                there is no answer within 2 s, or one with a status above 399. Default: no check.
+            name: The service name.
+            url: The base URL, such as `"http://10.0.0.9:8080"`.
+            health: A path under `url` that the node polls every 10 seconds. The instance becomes
+                critical if the request times out after 2 seconds or the status is 400 or above. By
+                default there is no health check.
+            version: The version to announce. Defaults to `"0"`.
+            labels: Optional string key-value pairs to announce.
+
+        Returns:
+            A `Service` to pass to `open`.
 
         Raises:
-            TypeError, ValueError: As for any service, or `url` is no HTTP URL.
+            TypeError: If `name`, `url`, `health` or `version` is not a string.
+            ValueError: If `name` is invalid or `url` is not an HTTP URL.
+
+        Example:
+            >>> billing = microos.Service.external("billing", "http://127.0.0.1:8080")
+            >>> node.discovery.instances("billing")[0].url
+            'http://127.0.0.1:8080'
         """
-        from microos.service._external import health_check, parse_address  # Few programs need it.
+        from microos.service._external import health_check, parse_address  # Rarely needed.
 
         require_str("url", url)
         require_str("health", health)
@@ -176,7 +202,7 @@ class Service:
 
     @property
     def _uses_threads(self) -> bool:
-        """Whether some of its functions run in worker threads."""
+        """Whether any of the service's functions run in worker threads."""
         functions = [endpoint.handler for endpoint in self._endpoints.values()]
         functions += [check.function for check in self._checks.values()]
         functions += [task.function for task in self._leader_tasks.values()]
@@ -215,29 +241,51 @@ class Service:
         scope: str | None = None,
         public: bool = False,
     ) -> Any:
-        """Declare a handler, as `@service.rpc` or `@service.rpc(...)`; return it unchanged.
+        """Declare an RPC endpoint. Use it as `@service.rpc` or `@service.rpc(...)`.
+
+        The endpoint is named `service.function`. Its arguments and result are validated against the
+        handler's annotations. An `async def` handler is cancelled when the caller gives up.
 
         Args:
-            handler: A function with positional, typed parameters. A `def` function runs in a worker
-                thread. If the function yields, it returns a stream. A parameter of type
-                `AsyncIterator[T]`, or `Iterator[T]` of a `def` function, takes one.
-            idempotent: A second call changes nothing, so a call may be retried and hedged.
-            timeout: How long a call may take [s]; None: `settings.rpc.timeout`, or without end if
-                the handler yields.
-            rate: Calls per second that each instance accepts. Others fail with `OverloadedError`,
-                whose fact `retry_after` is the time to wait [s].
-            burst: Calls that it accepts at once. Default: those of a tenth of a second.
-            shared: All instances together accept `rate` calls per second.
-            wait: Calls above the rate wait for their turn, unless their deadline is earlier.
-            internal: Do not announce the endpoint to the cluster. It can still be called.
-            scope: Only accounts with this scope may call it, such as `orders:write`.
-            public: Also callable without a token, unless a rule denies it.
+            handler: A function with annotated positional parameters and an annotated result. `def`
+                functions run in a worker thread. A generator streams its results, and a parameter
+                of type `AsyncIterator[T]` (`Iterator[T]` in a `def` function) receives a stream.
+            idempotent: Whether repeating a call has no further effect, so that it can safely be
+                retried and hedged. Defaults to False.
+            timeout: The default timeout for calls, in seconds. If None, the `rpc.timeout` setting
+                applies, except that streams have no timeout.
+            rate: A rate limit in calls per second per instance. Excess calls fail with
+                `OverloadedError`, whose `retry_after` fact is the seconds to wait. By default there
+                is no limit.
+            burst: The largest burst of calls to admit. Defaults to a tenth of `rate`, but at least
+                1.
+            shared: Whether `rate` applies to all instances combined. Defaults to False.
+            wait: Whether excess calls are delayed instead of rejected, as long as their deadline
+                allows. Defaults to False.
+            internal: Whether to hide the endpoint from service discovery. It can still be called.
+                Defaults to False.
+            scope: A scope that the caller's account must have, such as `"orders:write"`. By default
+                none is required.
+            public: Whether to allow calls without a token, unless a rule denies them. Defaults to
+                False.
+
+        Returns:
+            The handler itself, so you can still call it directly; or a decorator, if `handler` is
+            omitted.
 
         Raises:
-            TypeError: The function cannot be an endpoint, an option needs a rate, or `scope` and
-                `public` are given.
-            ValueError: The service already has an endpoint of that name, the function is already
-                declared, or the timeout is not positive.
+            TypeError: If the function isn't a valid handler, if `burst`, `shared` or `wait` is
+                given without `rate`, or if both `scope` and `public` are given.
+            ValueError: If the service already has an endpoint with that name, the function is
+                already declared, or the timeout isn't positive.
+
+        Example:
+            >>> stock = microos.Service("stock")
+            >>> @stock.rpc(idempotent=True, timeout=2.0)
+            ... async def count(item: str) -> int:
+            ...     return {"book": 5}.get(item, 0)
+            >>> await node.call(count, "book")
+            5
         """
 
         def declare(handler: Callable[..., Any]) -> Callable[..., Any]:
@@ -275,34 +323,48 @@ class Service:
         ordered: bool = True,
         start: Start | None = None,
     ) -> Callable[[M], M]:
-        """Declare a handler of messages and events, as `@service.on("order.*")`; return it.
+        """Return a decorator that subscribes a handler to topics, as in `@service.on("order.*")`.
 
-        The handler takes the message, and may take its topic as a second argument. Each message
-        (`Node.publish`) and each new event (`Node.event`) is handled at most once, and only while
-        the node runs.
+        The handler receives the published value and, if it has a second parameter, the topic. By
+        default, delivery is at most once: the handler sees the messages (`Node.publish`) and events
+        (`Node.event`) that are published while its node is running.
 
-        With `durable=True` it gets only events, and the second argument may also be of type
-        `microos.Event`. Each event is handled until the handler returns once, also after crashes.
+        With `durable=True`, it receives only events, and delivery is at least once, even across
+        crashes. The second parameter may then also be a `microos.Event`.
 
         Args:
-            patterns: Topics. `*` replaces one word, `**` any number of words.
-            group: Only one subscriber of each group receives a message. Default: this one always
-                does. Required with `durable=True`, because the cluster stores the group's progress
-                under this name.
-            timeout: The handler is cancelled after this time [s].
-            durable: Handle events at least once.
-            attempts: If the handler raises, it gets the event again after 1, 2, 4 … 60 s. After so
-                many attempts the event is published to its topic with `.dlq` at the end.
-            ordered: Whether an event waits until earlier ones with the same key are handled.
+            patterns: One or more topic patterns, in which `*` matches one word and `**` any number
+                of words.
+            group: The consumer group. Each message goes to only one subscriber per group; without a
+                group, every instance receives it. Required with `durable=True`, because the cluster
+                stores the group's offsets under this name.
+            timeout: Seconds after which the handler is cancelled. Defaults to 60.
+            durable: Whether to handle events at least once. Defaults to False.
+            attempts: How often to try an event before publishing it to the dead-letter topic, which
+                is its own topic followed by `.dlq`. Retries back off exponentially from 1 to 60
+                seconds. Defaults to 20.
+            ordered: Whether events with the same key are handled one at a time, in order. Defaults
+                to True.
             start: Where the group starts if it doesn't exist yet: `"earliest"` handles the retained
                 events first, and `"latest"` skips them. The default is `"latest"` for platform
                 topics (`microos.*`) and `"earliest"` for all others. An existing group always
                 resumes where it left off.
 
         Raises:
-            TypeError: The function cannot be a handler, a pattern is not a string, an option needs
-                `durable=True`, or a durable handler has no `group`.
-            ValueError: An argument is invalid, or the function is already declared.
+            TypeError: If the function isn't a valid handler, a pattern is not a string, `attempts`,
+                `ordered` or `start` is given without `durable=True`, or a durable handler has no
+                `group`.
+            ValueError: If an argument is invalid or the function is already declared.
+
+        Example:
+            >>> mailer = microos.Service("mailer")
+            >>> outbox = asyncio.Queue()
+            >>> @mailer.on("order.placed", group="mailer", durable=True)
+            ... async def send_confirmation(order_id: str) -> None:
+            ...     await outbox.put(f"Thank you for order {order_id}")
+            >>> _ = await node.event.topic("order.placed").publish("o-1")
+            >>> await outbox.get()
+            'Thank you for order o-1'
         """
         if patterns and callable(patterns[0]):
             raise TypeError(f'{self.name}: write @service.on("topic"), with a topic in parentheses')
@@ -359,12 +421,12 @@ class Service:
 
     @property
     def _subscribers(self) -> tuple[tuple[Endpoint, Subscription], ...]:
-        """The handlers of messages declared so far."""
+        """The message handlers declared so far."""
         return tuple((self._endpoints[name], found) for name, found in self._subscriptions.items())
 
     @property
     def _durable_subscribers(self) -> tuple[tuple[Endpoint, DurableSubscription], ...]:
-        """The handlers of durable events declared so far."""
+        """The durable event handlers declared so far."""
         return tuple((self._endpoints[name], found) for name, found in self._durable.items())
 
     @overload
@@ -390,24 +452,37 @@ class Service:
         critical: bool = True,
         fail_after: int = 1,
     ) -> Any:
-        """Declare a health check, as `@service.check` or `@service.check(...)`.
+        """Declare a health check. Use it as `@service.check` or `@service.check(...)`.
 
-        The node runs it at once when it opens, and then at intervals. While a check fails, this
-        instance gets no calls, unless no other instance is left.
+        The node runs the check as soon as it opens and periodically after that. While a check is
+        failing, this instance only receives calls if no other is available.
 
         Args:
-            function: It has no parameters. It returns None if all is well, or a text as a warning:
-                the instance then gets half as many calls. If it raises, the check has failed. A
-                `def` function runs in a worker thread.
-            every: Time from one start to the next, ± 10 % [s].
-            timeout: A check that takes longer has failed [s].
-            critical: False: a failure is only a warning. Use it for dependencies that all instances
-                share. Otherwise, one broken database makes all instances critical at once.
-            fail_after: Failures in a row until the state of the check changes. At least 1.
+            function: A function without parameters. It returns None if healthy, returns a string to
+                report a warning (which halves the instance's traffic), or raises to fail. `def`
+                functions run in a worker thread.
+            every: Seconds between the starts of consecutive runs, with ±10% jitter. Defaults to 10.
+            timeout: Seconds after which a run counts as failed. Defaults to 2.
+            critical: If False, a failure is only a warning. Use that for dependencies that all
+                instances share, so that one broken database doesn't make them all critical.
+                Defaults to True.
+            fail_after: The number of consecutive failures needed to change the check's state.
+                Defaults to 1.
+
+        Returns:
+            The function itself, or a decorator if `function` is omitted.
 
         Raises:
-            TypeError: The function has parameters, or a time is no number.
-            ValueError: The service already has a check of that name, or a number is too small.
+            TypeError: If the function has parameters, or `every` or `timeout` is not a number.
+            ValueError: If the service already has a check with that name, or a number isn't
+                positive.
+
+        Example:
+            >>> import shutil
+            >>> uploads = microos.Service("uploads")
+            >>> @uploads.check(every=30.0)
+            ... def disk_space() -> str | None:
+            ...     return "disk almost full" if shutil.disk_usage(".").free < 10**9 else None
         """
         if function is not None and not callable(function):
             raise TypeError(
@@ -442,22 +517,33 @@ class Service:
         return declare if function is None else declare(function)
 
     def leader_task(self, function: L) -> L:
-        """Declare a function that runs on one instance of the service at a time.
+        """Declare a background task that runs on only one instance of the service at a time.
 
-        It runs while the nodes are open. If its node stops, crashes or is cut off, or if it ends or
-        raises, another instance starts it. `node.sync.leader_of("SERVICE.FUNCTION")` tells where it
-        runs.
+        The instances elect a leader to run it. If the leader stops, crashes or is partitioned away,
+        or the function returns or raises, another instance takes over. Use
+        `node.sync.leader_of("SERVICE.FUNCTION")` to find out where it is running.
 
         Args:
-            function: It has no parameters, or takes the `Lease` of its leadership. An `async def`
-                function is cancelled before another instance starts. A `def` function runs in a
-                worker thread and cannot be cancelled: it must call `lease.check()` regularly.
-                A stopping node keeps the leadership until the function has ended, for at most
-                `shutdown.grace_period`.
+            function: A function that takes no arguments or just the leadership's `Lease`. An `async
+                def` function is cancelled before another instance takes over. A `def` function runs
+                in a worker thread and can't be cancelled, so it must call `lease.check()`
+                regularly. A node that is shutting down keeps the leadership until the function
+                exits, for up to `shutdown.grace_period`.
+
+        Returns:
+            The function itself.
 
         Raises:
-            TypeError: This is no function, or it has more than one parameter.
-            ValueError: The service already has a leader task of that name.
+            TypeError: If `function` isn't callable, is a generator, or has more than one parameter.
+            ValueError: If the service already has a leader task with that name.
+
+        Example:
+            >>> billing = microos.Service("billing")
+            >>> @billing.leader_task
+            ... async def send_invoices() -> None:
+            ...     while True:
+            ...         print("sending invoices")
+            ...         await asyncio.sleep(3600)
         """
         if not callable(function):
             raise TypeError(
@@ -504,7 +590,7 @@ class Service:
 
 
 def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
-    """Return the records to announce for these services, without internal endpoints."""
+    """Return the discovery records for these services, omitting internal endpoints."""
     found: list[ServiceRecord] = []
     for service in services:
         listed = [endpoint for endpoint in service._endpoints.values() if not endpoint.internal]

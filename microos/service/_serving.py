@@ -1,25 +1,25 @@
-"""Answer incoming calls: decode the arguments, run the handler, encode the result.
+"""The server side of a call: decode the arguments, run the handler and encode the result.
 
     incoming ─▶ arguments ─▶ middleware ─▶ handler ─▶ result ─▶ bytes
 
-An error must tell the caller the truth about *its* request, so only these are sent unchanged:
+An error must accurately describe the caller's *own* request, so only these are sent unchanged:
 
-- an error of microos about the request itself, such as invalid arguments (`mark_as_request_error`);
-- a `RejectedError` that the application has created, or whose class it has defined;
-- an `UnavailableError` that middleware creates before the handler has started.
+- a microos error about the request itself, such as invalid arguments (`about_request`);
+- a `RejectedError` that the application created, or whose class it defined;
+- an `UnavailableError` that middleware created before the handler started.
 
-Everything else becomes a `RemoteError` with an id, which is also logged with the traceback. That
-includes the errors of nested calls, locks and the store: sent unchanged, they would claim that
-nothing had happened, or that the caller's own request was invalid. They travel as its cause.
+Everything else becomes a `RemoteError` with an ID, which is also logged with the traceback. That
+includes errors from nested calls, locks and the KV store: sent unchanged, they would claim that
+nothing had happened, or that the caller's request was invalid. They are attached as the cause.
 
-Who created an error is recorded by `MicroosError.__new__`, which looks at the calling frame
-(`sys._getframe(1)`): code in a `microos.*` module counts as microos, and any other as the
+`MicroosError.__new__` records who created an error by inspecting the calling frame
+(`sys._getframe(1)`): code in a `microos.*` module counts as microos, and anything else as the
 application. So `raise ConflictError(...)` in a handler rejects the call, whereas the same class
 raised by a bucket inside that handler fails it.
 
-Exceptions of the user's code are caught here. Cancellation is not caught here. The
-middleware of an endpoint is composed once, when the node opens; an endpoint without
-middleware has no overhead. Middleware of a streaming endpoint runs until the stream ends.
+This module catches exceptions from application code but lets cancellation propagate. An endpoint's
+middleware is composed once, when the node opens, and costs nothing if there is none. For a
+streaming endpoint, middleware runs until the stream ends.
 """
 
 import traceback
@@ -67,55 +67,70 @@ Function = Callable[..., Awaitable[Any]]
 
 
 class HandlerRunner(NamedTuple):
-    """Runs handlers in the right thread."""
+    """What is needed to run a handler in the right thread."""
 
     adapter: Adapter
     node: Any
-    """The node, as the handlers get it from `current_node()`."""
+    """The object that `current_node()` returns inside the handlers."""
 
 
 class HandlerCall(msgspec.Struct):
-    """An incoming call as middleware sees it. Middleware may change it before it proceeds."""
+    """An incoming call, as passed to `handler` middleware, which may modify it before proceeding.
+
+    Example:
+        >>> from microos.service import HandlerCall
+        >>> @microos.middleware("handler")
+        ... async def log_calls(call: HandlerCall, proceed) -> object:
+        ...     print(call.endpoint, call.arguments)
+        ...     return await proceed(call)
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> async with microos.aio.open(stock, middleware=[log_calls]) as node:
+        ...     available = await node.call(count, "book")
+        stock.count ('book',)
+    """
 
     endpoint: str
     arguments: tuple[Any, ...]
     metadata: Metadata
     caller: str
-    """The calling service, known from the link."""
+    """The name of the calling service, taken from the connection."""
     deadline: float
-    """On this node's clock [s]."""
+    """When the caller stops waiting, in seconds on this node's monotonic clock."""
 
     attempt: int
     reply_metadata: dict[str, str]
-    """Sent with the answer."""
+    """Metadata to send back with the response."""
     _run: Function
     """The handler."""
     identity: Identity | None = None
-    """The account for which the call is made."""
+    """The account on whose behalf the call is made, or None if it has no valid token."""
 
 
 class HandlerFailed(msgspec.Struct, frozen=True):
-    """A handler failed with an exception that is not a rejection of its request."""
+    """A handler raised an exception other than a rejection of its request."""
 
     _logged_as = ("error", "handler_failed")
 
     endpoint: str
     id: str
-    """Also in the fact `id` of the caller's `RemoteError`."""
+    """Matches the `id` fact of the caller's `RemoteError`."""
 
     error: str
-    """`TypeName: text`."""
+    """The exception, as `TypeName: message`."""
 
     traceback: str
-    """Logged on this node. Sent to the caller only if `rpc.remote_traceback` is on."""
+    """Always logged locally, but only sent to the caller if `rpc.remote_traceback` is enabled."""
 
 
 Proceed = Callable[[HandlerCall], Awaitable[Any]]
 Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
-"""`async def m(call, proceed): return await proceed(call)`; the first listed is outermost."""
+"""`async def m(call, proceed): return await proceed(call)`. The first in a list is outermost."""
 
 ID_BYTES = 6
-"""Length of the id by which a failure is found in the log."""
+"""The length of the random ID that correlates a `RemoteError` with its log record."""
 
 
 def serve_endpoints(
@@ -131,19 +146,19 @@ def serve_endpoints(
     access: Authorizer,
     instances: Callable[[str], int] = lambda service: 1,
 ) -> dict[str, Handler]:
-    """Return a function for each endpoint of these services that answers its calls, by name.
+    """Return a request handler for every endpoint of these services, keyed by endpoint name.
 
     Args:
-        program: Runs `async def` handlers and middleware.
+        application: Runs `async def` handlers and middleware.
         threads: Runs `def` handlers.
-        observe: Called with ("service", `HandlerFailed`).
-        entropy: Returns n random bytes, for the ids of errors.
-        middleware: Of the kind `handler`, outermost first.
-        access: Decides who may call them.
+        observe: Receives `HandlerFailed` diagnostic events.
+        entropy: Returns n random bytes, for error IDs.
+        middleware: The `handler` middleware, outermost first.
+        access: Authorizes incoming calls.
         instances: Returns how many instances of a service share its rate limits.
 
     Raises:
-        ValueError: Two services have the same name.
+        ValueError: If two services have the same name.
     """
     names: dict[str, None] = {}
     bound: dict[str, Handler] = {}
@@ -188,10 +203,10 @@ def _bind(
     idle: float,
     access: Authorizer,
 ) -> Handler:
-    """Return the function that answers the calls of an endpoint.
+    """Build the request handler for one endpoint.
 
     Args:
-        node: The node, as middleware gets it from `current_node()`.
+        node: The object that `current_node()` returns inside middleware.
     """
     name = endpoint.name
     has_streams = endpoint.yields or endpoint.stream_index is not None
@@ -202,7 +217,7 @@ def _bind(
         handler = adapter.adapt(partial(send_all, endpoint.handler), has_streams=True)
     else:
         handler = adapter.adapt(endpoint.handler, has_streams=has_streams)
-    # Without middleware or streams, one visit to the application's thread does all the work.
+    # Without middleware or streams, a single hop to the application's thread does all the work.
     serve = adapter.adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
     decode = adapter.adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
 
@@ -274,7 +289,7 @@ def _bind(
         return body
 
     async def run_while_valid(call: Call, incoming: IncomingCall, identity: Identity) -> bytes:
-        """Answer a call that may last longer than the token of its account."""
+        """Serve a streaming call, cancelling it if its token expires or is revoked."""
         left = identity.expires + LEEWAY - clock.wall()
         with clock.timeout_at(clock.now() + left) as scope:
             access.streams[scope.cancel] = identity.token
@@ -316,7 +331,7 @@ def _bind(
                     body = await run_in_steps(call, incoming)
                 else:
                     body = await serve(incoming)
-            except (Exception, SystemExit) as error:  # A call must not end the process.
+            except (Exception, SystemExit) as error:  # A call must not exit the process.
                 failure = boundary.error_for_caller(endpoint, error)
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
@@ -347,10 +362,10 @@ async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
 def bind_checks(
     services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
 ) -> list[BoundCheck]:
-    """Return the health checks of these services, with functions that run them.
+    """Pair each health check of these services with a function that runs it.
 
     Args:
-        program: Runs `async def` functions.
+        application: Runs `async def` functions.
         threads: Runs `def` functions.
     """
     checks = (check for service in services for check in service._checks.values())
@@ -360,7 +375,7 @@ def bind_checks(
 def bind_leader_tasks(
     services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
 ) -> list[BoundLeaderTask]:
-    """The same for the leader tasks of these services."""
+    """Like `bind_checks`, but for leader tasks."""
     tasks = (task for service in services for task in service._leader_tasks.values())
     return [(task, _bind_function(task, application, threads, clock)) for task in tasks]
 
@@ -375,7 +390,7 @@ def _bind_function(
     function = runner.adapter.adapt(declared.function, is_handler=False)
 
     async def run(*arguments: Any) -> Any:
-        # It can use `current_node()`, and its timeout limits the calls that it makes.
+        # Make `current_node()` available, and propagate the timeout to nested calls.
         name, deadline = f"{declared.service}.{declared.name}", clock.now() + declared.timeout
         with call_context(runner.node, Call("", deadline, NO_METADATA, 1, name)):
             return await function(*arguments)
@@ -409,7 +424,7 @@ def _arguments(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
 async def _send_async_items(
     generator: Callable[..., Any], send: Callable[[Any], Awaitable[None]], *arguments: Any
 ) -> None:
-    """Call a function with each value that an `async def` generator yields."""
+    """Call `send` with each value that an async generator yields."""
     async with aclosing(generator(*arguments)) as values:
         async for value in values:
             await send(value)
@@ -426,7 +441,7 @@ def _send_items(
 def _stream_results(
     endpoint: Endpoint, send_all: Function, adapter: Adapter, results: ItemSender, is_json: bool
 ) -> Function:
-    """Return a function that runs a generator and sends what it yields.
+    """Return a function that runs a generator handler and streams what it yields.
 
     Args:
         send_all: Calls its first argument with each value that the generator yields.
@@ -436,7 +451,7 @@ def _stream_results(
 
     def send(value: Any) -> Any:
         item = endpoint.result(value, is_json=is_json)
-        # JSON travels as a binary value: the items of a stream are MessagePack.
+        # Stream items are MessagePack, so JSON is wrapped in a binary value.
         return send_encoded(encode(item) if is_json else item)
 
     async def run(*arguments: Any) -> None:
@@ -445,12 +460,12 @@ def _stream_results(
             await send_all(send, *arguments)
         except Exception as error:
             failure = error
-        # The answer or the failure may only follow once the caller has all items.
+        # The response or failure must not overtake the items.
         results.end()
         try:
             await results.wait_arrived()
         finally:
-            # Also if the caller leaves the stream meanwhile, so that the failure is logged.
+            # Raise even if the caller has abandoned the stream, so that the failure is logged.
             if failure is not None:
                 raise failure
 
@@ -458,7 +473,7 @@ def _stream_results(
 
 
 class _ErrorBoundary(NamedTuple):
-    """Turns exceptions of the user's code into errors with an id."""
+    """Converts exceptions from application code into errors that can be sent to the caller."""
 
     observe: Callable[[str, object], None]
     entropy: Callable[[int], bytes]
@@ -466,8 +481,8 @@ class _ErrorBoundary(NamedTuple):
     passes_errors_through: bool
 
     def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
-        """Return the error that tells the caller the truth about what a handler has raised."""
-        found = unwrap_group(error)  # A nursery puts exceptions into groups.
+        """Return the error that accurately describes a handler's exception to its caller."""
+        found = unwrap_group(error)  # Nurseries wrap exceptions in groups.
         if isinstance(found, MicroosError) and (
             self.passes_errors_through or _is_for_caller(found)
         ):
@@ -477,18 +492,18 @@ class _ErrorBoundary(NamedTuple):
         return failure
 
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
-        """Report that a handler raised `error`; return the error for its caller."""
+        """Log a handler's exception, and return a `RemoteError` with the same ID."""
         id, endpoint = self.entropy(ID_BYTES).hex(), called.name
         cause = unwrap_group(error)
-        # Leave out the frames of microos that called the handler.
+        # Skip the microos frames above the handler.
         frame = error.__traceback__
         while frame is not None and frame.tb_frame.f_code is not called.handler.__code__:
             frame = frame.tb_next
-        # `str(error)` may raise too, because it is the user's code. `traceback` handles that.
+        # `str(error)` is application code and may raise too, which `traceback` handles.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
         text = without_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
         text = text[: limits.HANDLER_ERROR_LENGTH]
-        # Keep the end: it has the innermost frame and the error itself.
+        # Truncate from the front, to keep the innermost frame and the error itself.
         frames = without_pydantic_input("".join(explained.format()))
         frames = _replace_surrogates(frames)[-limits.TRACEBACK_LENGTH :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
@@ -510,12 +525,12 @@ def _is_for_caller(error: MicroosError) -> bool:
 
 
 def _microos_error_in(error: BaseException) -> MicroosError | None:
-    """Return the error if it is one of microos, or the first such error in an exception group."""
+    """Return the error if it is a `MicroosError`, or the first one in an exception group."""
     if isinstance(error, BaseExceptionGroup):
         return next(filter(None, map(_microos_error_in, error.exceptions)), None)
     return error if isinstance(error, MicroosError) else None
 
 
 def _replace_surrogates(text: str) -> str:
-    """Replace what UTF-8 cannot encode, e.g. a lone surrogate from a file name."""
+    """Replace characters that UTF-8 can't encode, such as a lone surrogate from a file name."""
     return text.encode(errors="replace").decode()

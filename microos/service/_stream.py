@@ -1,12 +1,13 @@
-"""The caller's side of streaming endpoints.
+"""The client side of streaming RPC.
 
     async with node.call(export, "2026-12") as lines:
         async for line in lines: ...
 
-    await node.call(upload, "report.pdf", pieces())     pieces() is an async iterator
+    await node.call(upload, "report.pdf", chunks())  # chunks() is an async iterator
 
-A call with a stream lasts until its streams have ended (`_cluster/calls/streams.py`). For a stream
-of results, this call runs in a task of the node, because the caller's own task reads the items.
+A streaming call lasts until all its streams have ended (`_cluster/calls/streams.py`). If it streams
+results, the call itself runs in one of the node's tasks, because the caller's task is busy reading
+the items.
 """
 
 from __future__ import annotations
@@ -28,14 +29,30 @@ from microos.errors import RejectedError, RemoteError, UnavailableError, Uncerta
 T = TypeVar("T")
 
 StartCall = Callable[[], Awaitable[Any]]
-"""Makes the call of a stream. It returns when the stream has ended."""
+"""Makes the underlying call, and returns when the stream has ended."""
 
 
 class Stream(ClosableIterator[T]):
-    """The results of a streaming endpoint: an async iterator, and an async context manager.
+    """The results of a server-streaming call, as an async iterator and async context manager.
 
-    The call begins when the first item is read, or when the block is entered. It is cancelled
-    when the block ends or when the stream is no longer referenced, e.g. after a `break`.
+    Don't instantiate this class; `Node.call` returns it for endpoints that yield. Items arrive in
+    order, and a slow reader applies backpressure to the handler.
+
+    The call starts when you enter the `async with` block or read the first item. It is cancelled
+    when you leave the block or drop the last reference to the stream, for example after `break`.
+
+    Example:
+        >>> from collections.abc import AsyncIterator
+        >>> sales = microos.Service("sales")
+        >>> @sales.rpc
+        ... async def export(month: str) -> AsyncIterator[int]:
+        ...     yield 995
+        ...     yield 1200
+        >>> async with node.call(export, "2026-12") as amounts:
+        ...     async for cents in amounts:
+        ...         print(cents)
+        995
+        1200
     """
 
     def __init__(
@@ -54,7 +71,8 @@ class Stream(ClosableIterator[T]):
         """Return the next item.
 
         Raises:
-            MicroosError: As `Node.call`. The items before the error have been returned.
+            MicroosError: Any error that `Node.call` can raise, after all the items that preceded
+                it.
         """
         try:
             item = await in_node(self._next())
@@ -69,7 +87,7 @@ class Stream(ClosableIterator[T]):
         return await self._results.receive()
 
     async def aclose(self) -> None:
-        """Cancel the call, unless it has ended. In threads, this method is named `close`."""
+        """Cancel the call if it is still running. In the blocking API, this is called `close`."""
         self._close()
         if self._is_started:
             with trio.CancelScope(shield=True):
@@ -77,7 +95,7 @@ class Stream(ClosableIterator[T]):
         self._results.end()
 
     async def _acquire(self) -> Release:
-        # `run` does not refer to this object, so that `__del__` is called while it runs.
+        # `run` must not reference `self`, or `__del__` couldn't fire while it is running.
         begin, results, ended = self._begin_call, self._results, self._ended
         scope = trio.CancelScope()
 
@@ -114,23 +132,23 @@ async def call_with_arguments(
     *call_arguments: Any,
     streams: CallerStreams | None = None,
 ) -> Any:
-    """Make a call that sends a stream; return its result.
+    """Make a client-streaming call and return its result.
 
     Args:
-        name: The endpoint, for messages.
-        encode: Encodes one item of `arguments`.
+        name: The endpoint name, for error messages.
+        encode: Encodes one item from `arguments`.
         call: Makes the call, given `call_arguments` and `streams=`.
-        streams: Has the stream of results, if there is one.
+        streams: Holds the result stream, if the call is bidirectional.
 
     Raises:
-        Exception: What `arguments` has raised, else the error of the call. An `UnavailableError`
-            or `RejectedError` of `arguments` would claim that the call had no effect, so it becomes
-            the cause of an `UncertainError` if the handler may have started.
+        Exception: Whatever `arguments` raised, or else the call's own error. An `UnavailableError`
+            or `RejectedError` from `arguments` would claim that the call had no effect, so it is
+            wrapped in `UncertainError` if the handler may have started.
     """
     sender, results = ItemSender(name), None if streams is None else streams.results
     failure: Exception | None = None
     has_invalid_item = False
-    """Then `failure` is a rejection of this call's own argument, not an error of the iterator."""
+    """If true, `failure` rejects this call's own argument and didn't come from the iterator."""
 
     def encode_item(item: Any) -> bytes:
         nonlocal has_invalid_item

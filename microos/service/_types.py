@@ -1,9 +1,9 @@
-"""The type hints of a handler are its contract: check them, describe them, encode by them.
+"""Validates a handler's type hints, which are its contract, and derives its schema from them.
 
     async def place(order: Order, count: int = 1) -> Receipt
 
-    parameters   order: Order, count: int = 1      positional and typed
-    arguments    [{"id": ..., "total": ...}, 2]    a MessagePack array; trailing defaults may lack
+    parameters   order: Order, count: int = 1      positional and annotated
+    arguments    [{"id": ..., "total": ...}, 2]    a MessagePack array; defaults may be omitted
     result       {"order_id": ...}                 MessagePack
     streams      AsyncIterator[Order]              as a parameter, or as the result of a generator
     schema       {"arguments": {array of Order, integer}, "returns": ..., "$defs": ...}   JSON
@@ -30,9 +30,9 @@ from microos._values import UNTYPED, codec_of, hints_of, json_schemas
 
 Handler = Callable[..., Any]
 ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)
-"""The types of streams in `async def` functions."""
+"""The annotations that denote a stream in an `async def` function."""
 SYNC_STREAMS = (Generator, Iterator)
-"""The same in `def` functions."""
+"""The annotations that denote a stream in a `def` function."""
 POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _json = msgspec.json.Encoder(order="deterministic")
 
@@ -44,11 +44,11 @@ METHOD_ERROR = (
 
 
 class HandlerParameter(msgspec.Struct, frozen=True):
-    """A parameter of a handler."""
+    """One parameter of a handler."""
 
     name: str
     kind: Any
-    """Its type, or that of the items if it is a stream."""
+    """The parameter's type, or its item type if it is a stream."""
 
     default: Any = msgspec.NODEFAULT
     is_stream: bool = False
@@ -64,11 +64,11 @@ class HandlerParameter(msgspec.Struct, frozen=True):
 
 
 class HandlerSignature(NamedTuple):
-    """The types of a handler."""
+    """A handler's parameter and result types."""
 
     parameters: tuple[HandlerParameter, ...]
     returns: Any
-    """Type of the result, or of each item if the handler yields."""
+    """The result type, or the item type if the handler yields."""
     yields: bool
 
 
@@ -78,13 +78,13 @@ def is_async(function: Callable[..., Any]) -> bool:
 
 
 def signature(name: str, handler: Handler) -> HandlerSignature:
-    """Return the types of a handler.
+    """Inspect and validate a handler's signature.
 
     Args:
-        name: The endpoint, for messages.
+        name: The endpoint name, for error messages.
 
     Raises:
-        TypeError: It is no function, or a parameter is untyped or not positional.
+        TypeError: If `handler` isn't a function, or a parameter is unannotated or not positional.
     """
     yields = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
     if inspect.ismethod(handler):
@@ -150,7 +150,7 @@ def _parameter(
 
 
 def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, bool]:
-    """Return (type of the items, True) of a stream, else (the type itself, False).
+    """Return `(item type, True)` if `hint` denotes a stream, and otherwise `(hint, False)`.
 
     Args:
         of_async: Whether the handler is an `async def` function.
@@ -177,18 +177,18 @@ def _stream_name(of_async: bool) -> str:
 
 
 def is_stream(kind: Any) -> bool:
-    """Return whether a type is that of a stream."""
+    """Return whether an annotation denotes a stream."""
     return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *SYNC_STREAMS)
 
 
 def schema(name: str, signature: HandlerSignature) -> bytes:
-    """Return the JSON schemas of an endpoint's arguments and result, with common definitions.
+    """Return the JSON Schemas of an endpoint's arguments and result, with shared definitions.
 
-    The schema of a stream is that of its items: `yields` in place of `returns`, and `takes` for a
-    parameter. Equal types give equal bytes.
+    A stream is described by its item schema, under `yields` instead of `returns` or under `takes`
+    for a parameter. The encoding is deterministic, so equal types produce equal bytes.
 
     Raises:
-        TypeError: A type is not supported, or JSON cannot express a default.
+        TypeError: If a type isn't supported, or a default can't be represented in JSON.
     """
     found, definitions = json_schemas([codec_of(each.kind, name) for each in signature.parameters])
     (result,), rendered = json_schemas([codec_of(signature.returns, name)], "serialization")
