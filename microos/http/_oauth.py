@@ -111,7 +111,7 @@ PAGE = """<!doctype html>
 </html>
 """
 
-FORM = """{fault}<p><b>{client}</b> wants to use your account{scopes}
+FORM = """{problem}<p><b>{client}</b> wants to use your account{scopes}
 <form method="post">
 <input type="hidden" name="form" value="{value}">
 <label>Name

@@ -1,11 +1,11 @@
 // The API client, through which all views read and change data. URLs are relative to the page,
 // because an application can mount the console under any path.
 const API = "api/v1";
-const STORED = "microos.login";
+const LOGIN_KEY = "microos.login";
 
 export class ApiError extends Error {
   constructor(status, body) {
-    super(body?.error?.message || "This node does not respond.");
+    super(body?.error?.message || "This node is not responding.");
     this.status = status;
     this.kind = body?.error?.kind || "unavailable"; // unavailable | uncertain | rejected | remote
     this.type = body?.error?.type || "UnavailableError";
@@ -17,39 +17,39 @@ export class ApiError extends Error {
 
 // The login is { token, refresh? } and lasts until the tab is closed. The token is sent in a header
 // rather than a cookie, so that other websites cannot make requests with it.
-let login = JSON.parse(sessionStorage.getItem(STORED));
+let login = JSON.parse(sessionStorage.getItem(LOGIN_KEY));
 
 export const hasLogin = () => !!login;
 export function setLogin(next) {
   login = next;
-  if (next) sessionStorage.setItem(STORED, JSON.stringify(next));
-  else sessionStorage.removeItem(STORED);
+  if (next) sessionStorage.setItem(LOGIN_KEY, JSON.stringify(next));
+  else sessionStorage.removeItem(LOGIN_KEY);
 }
 
 // The OAuth client is the account "console", which must list this URL as a redirect URI.
-const here = () => location.origin + location.pathname;
+const redirectUri = () => location.origin + location.pathname;
 const CLIENT = "console";
-const PENDING = "microos.pending";
-const REJECTED = "microos.rejected"; // Carries the reason for a logout across the reload.
+const PENDING_KEY = "microos.pending";
+const LOGOUT_REASON_KEY = "microos.rejected"; // Carries the reason for a logout across the reload.
 const encode = (bytes) =>
   btoa(String.fromCharCode(...new Uint8Array(bytes)))
     .replaceAll("+", "-")
     .replaceAll("/", "_")
     .replaceAll("=", "");
 
-// Opens the login page of the cluster (OAuth 2 with PKCE). It returns to this page with a code.
+// Opens the cluster's login page (OAuth 2 with PKCE), which redirects back here with a code.
 export async function openLoginPage() {
   const [verifier, state] = [0, 1].map(() => encode(crypto.getRandomValues(new Uint8Array(32))));
   const challenge = encode(
     await crypto.subtle.digest("SHA-256", new TextEncoder().encode(verifier)),
   );
-  sessionStorage.setItem(PENDING, JSON.stringify({ verifier, state, hash: location.hash }));
+  sessionStorage.setItem(PENDING_KEY, JSON.stringify({ verifier, state, hash: location.hash }));
   location.assign(
     "oauth/authorize?" +
       new URLSearchParams({
         response_type: "code",
         client_id: CLIENT,
-        redirect_uri: here(),
+        redirect_uri: redirectUri(),
         state,
         code_challenge: challenge,
         code_challenge_method: "S256",
@@ -63,9 +63,9 @@ async function requestToken(fields) {
     credentials: "omit",
     body: new URLSearchParams({ client_id: CLIENT, ...fields }),
   });
-  const found = await response.json();
-  if (!response.ok) throw new Error(found.error_description);
-  setLogin({ token: found.access_token, refresh: found.refresh_token });
+  const tokens = await response.json();
+  if (!response.ok) throw new Error(tokens.error_description);
+  setLogin({ token: tokens.access_token, refresh: tokens.refresh_token });
 }
 
 // Consumes the token or authorization code in the URL. Returns the login error, or "" if none.
@@ -74,27 +74,27 @@ export async function finishLogin() {
   const query = new URLSearchParams(location.search);
   if (token) {
     setLogin({ token });
-    history.replaceState(null, "", here());
+    history.replaceState(null, "", redirectUri());
   } else if (query.has("state")) {
-    const pending = JSON.parse(sessionStorage.getItem(PENDING));
-    sessionStorage.removeItem(PENDING);
-    history.replaceState(null, "", here() + (pending?.hash || ""));
+    const pending = JSON.parse(sessionStorage.getItem(PENDING_KEY));
+    sessionStorage.removeItem(PENDING_KEY);
+    history.replaceState(null, "", redirectUri() + (pending?.hash || ""));
     if (query.get("state") !== pending?.state)
-      return "The login was begun in another tab. Begin it again.";
+      return "This login was started in another tab. Please log in again.";
     if (!query.has("code")) return query.get("error_description") || "The login was cancelled.";
     try {
       await requestToken({
         grant_type: "authorization_code",
         code: query.get("code"),
-        redirect_uri: here(),
+        redirect_uri: redirectUri(),
         code_verifier: pending.verifier,
       });
     } catch (error) {
       return error.message;
     }
   }
-  const reason = sessionStorage.getItem(REJECTED) || "";
-  sessionStorage.removeItem(REJECTED);
+  const reason = sessionStorage.getItem(LOGOUT_REASON_KEY) || "";
+  sessionStorage.removeItem(LOGOUT_REASON_KEY);
   return login ? "" : reason;
 }
 
@@ -108,7 +108,7 @@ async function open(method, path, body, signal) {
   if (body !== undefined) headers["content-type"] = "application/json";
   let response;
   try {
-    // Without `omit`, browsers show their own dialog for passwords.
+    // Without `omit`, browsers show their own password prompt.
     response = await fetch(API + path, {
       method,
       headers,
@@ -132,7 +132,7 @@ async function open(method, path, body, signal) {
     if (login && login !== sent) return open(method, path, body, signal);
     setLogin(null);
     if (sent)
-      sessionStorage.setItem(REJECTED, "The cluster does not accept this token or login any more.");
+      sessionStorage.setItem(LOGOUT_REASON_KEY, "Your token or session is invalid or has expired.");
     location.reload(); // This also ends the subscriptions, which would otherwise retry forever.
   }
   throw new ApiError(response.status, await response.json().catch(() => null));
@@ -157,14 +157,14 @@ export function subscribe(path, onMessage, onLost = () => {}) {
       for (const line of lines) if (line.startsWith("data: ")) onMessage(JSON.parse(line.slice(6)));
     }
   };
-  const repeat = () =>
+  const connect = () =>
     read()
       .catch(() => {})
       .then(() => {
         if (signal.aborted) return;
         onLost();
-        setTimeout(() => signal.aborted || repeat(), 1000);
+        setTimeout(() => signal.aborted || connect(), 1000);
       });
-  repeat();
+  connect();
   return () => controller.abort();
 }

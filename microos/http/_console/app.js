@@ -15,12 +15,12 @@ const DIALOGS = { palette: CommandPalette, shortcuts: ShortcutsDialog };
 
 function UnavailableView() {
   const button = html`
-    <button class="btn primary" onClick=${() => location.reload()}>Load the page again</button>
+    <button class="btn primary" onClick=${() => location.reload()}>Reload page</button>
   `;
   return html`
     <div class="body">
-      <${EmptyState} title="This view cannot be loaded" action=${button}>
-        The node does not respond, or it has been updated.
+      <${EmptyState} title="Failed to load this view" action=${button}>
+        The node is not responding or has been upgraded.
       <//>
     </div>
   `;

@@ -15,17 +15,17 @@ export function Login({ initialError }) {
   return html`
     <main class="login" id="main">
       <form class="stack" onSubmit=${onSubmit}>
-        <h1>Open the console of this cluster</h1>
+        <h1>Log in to the cluster console</h1>
         ${
           error &&
           html`
             <div class="note error" role="alert">${error}</div>
           `
         }
-        <p class="soft">This command prints the address of the console with its token:</p>
+        <p class="soft">Run this command to get a console URL that includes the token:</p>
         <pre class="code">microos console</pre>
         <label class="f">
-          <span>Address or token</span>
+          <span>URL or token</span>
           <input
             class="mono"
             type="password"
@@ -44,9 +44,7 @@ export function Login({ initialError }) {
             `
           }
         </div>
-        <p class="dim">
-          The token of the node only permits reading. To make changes, log in with an account.
-        </p>
+        <p class="dim">The node's token is read-only. To make changes, log in with an account.</p>
       </form>
     </main>
   `;

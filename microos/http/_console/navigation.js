@@ -45,7 +45,7 @@ function colorOf(node) {
   return { alive: "var(--accent)", suspect: "var(--warn-mark)" }[node.state] ?? "var(--error-mark)";
 }
 
-// The logo shows the cluster as a ring with one segment per node, coloured by its state.
+// The logo shows the cluster as a ring with one segment per node, colored by its state.
 function Logo({ nodes = [] }) {
   const count = Math.min(nodes.length || 9, 48);
   const step = (2 * Math.PI) / count;

@@ -116,7 +116,7 @@ function LoadError({ error, retry }) {
   }
   if (error.kind === "rejected") {
     return html`
-      <${EmptyState} title="You may not see this">${error.message}<//>
+      <${EmptyState} title="Access denied">${error.message}<//>
     `;
   }
   return html`

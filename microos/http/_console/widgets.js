@@ -19,7 +19,7 @@ const CROSS = html`
   <path d="M2.5 2.5l7 7m0-7l-7 7" stroke="var(--error-mark)" stroke-width="2.2" />
 `;
 
-// Each status has its own shape, so that colour is never the only cue.
+// Each status has its own shape, so that color is never the only cue.
 const ICONS = {
   alive: [
     "alive",
@@ -114,7 +114,7 @@ export function Select({ options, value, onChange, ...props }) {
   `;
 }
 
-// Selects one of `items` by name. `any` labels the option for none in particular.
+// Selects one of `items` by name. `any` is the label of the option that selects nothing.
 export function NameSelect({ label, any, items = [], value, onChange }) {
   const options = [["", any], ...items.map(({ name }) => [name, name])];
   return html`
@@ -159,7 +159,7 @@ export function Pager({ noun, after, next, onChange }) {
   `;
 }
 
-// A modal dialog. `kind` is "palette" or "drawer"; by default, the dialog is centred.
+// A modal dialog. `kind` is "palette" or "drawer"; by default, the dialog is centered.
 export function Dialog({ kind, label, onClose, children }) {
   const ref = useRef();
   // Closing the dialog before it leaves the DOM returns the focus to where it was.

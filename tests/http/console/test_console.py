@@ -265,10 +265,10 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     show(page, "overview")
     page.clock.install()
     page.get_by_role("button", name="Log in").click()
-    page.get_by_label("Address or token").fill(f"{console.url}#token=expired")
+    page.get_by_label("URL or token").fill(f"{console.url}#token=expired")
     page.get_by_role("button", name="Open").click()
-    expect(page.get_by_role("alert")).to_contain_text("does not accept this token")
-    token = page.get_by_label("Address or token")
+    expect(page.get_by_role("alert")).to_contain_text("token or session is invalid")
+    token = page.get_by_label("URL or token")
     token.fill("new")
     page.clock.fast_forward(2000)  # A page with a login connects again after a second.
     expect(token).to_have_value("new")
@@ -292,7 +292,7 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     expect(save).to_be_disabled()
     page.get_by_role("button", name="Overwrite").click()
     save.click()
-    expect(page.get_by_text("Version 3 is committed.")).to_be_visible()
+    expect(page.get_by_text("Version 3 saved.")).to_be_visible()
     newest = node.config.history("quota")[0]
     assert (newest.value, newest.reason) == ({"per_minute": 900}, "more orders")
     assert newest.author.startswith("ann@")
@@ -361,7 +361,7 @@ def test_the_access_view_explains_permissive_mode(console: Console) -> None:
 
         show(page, "access")
 
-        expect(page.locator("main")).to_contain_text("nothing is refused")
+        expect(page.locator("main")).to_contain_text("nothing is denied")
 
 
 def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) -> None:
@@ -392,7 +392,7 @@ def test_locks_show_the_state_of_their_holders(console: Console) -> None:
         for node, state in ("entry", "alive"), ("departed", "left"):
             icon = page.get_by_role("row", name=f"of-{node}").get_by_role("img")
             expect(icon).to_have_attribute("aria-label", state)
-        expect(page.locator("main .note.warn")).to_contain_text(["departed is left"])
+        expect(page.locator("main .note.warn")).to_contain_text(["departed has left"])
 
 
 NOW = 1_800_000_000

@@ -7,9 +7,9 @@ import { Page } from "../page.js";
 import { EmptyState, NameSelect, None, StatusIcon } from "../widgets.js";
 
 const MODES = {
-  off: "Rules are not used. Everything is allowed.",
-  permissive: "Rules are tried out. Refusals are counted, but nothing is refused.",
-  enforce: "Rules are enforced.",
+  off: "Authorization is off. All requests are allowed.",
+  permissive: "Permissive mode: violations are counted, but nothing is denied.",
+  enforce: "The policy is enforced.",
 };
 
 function Decision({ error, allowed, why }) {
@@ -46,15 +46,15 @@ function PermissionCheck({ accounts, decision, onDecision }) {
     <section class="sec">
       <h2>Permission check</h2>
       <form class="row wrap" onSubmit=${(event) => event.preventDefault()}>
-        <span>May</span>
+        <span>Can</span>
         <${NameSelect}
           label="Account"
-          any="a caller without an account"
+          any="an anonymous caller"
           items=${accounts}
           value=${subject}
           onChange=${setSubject}
         />
-        <span>use</span>
+        <span>access</span>
         <input
           class="mono"
           style="flex:1 1 12rem;max-width:22rem"
@@ -79,8 +79,8 @@ function PermissionCheck({ accounts, decision, onDecision }) {
 }
 
 function Scope({ scope }) {
-  if (scope === "") return "everybody";
-  if (scope === "*") return "every account";
+  if (scope === "") return "anyone";
+  if (scope === "*") return "any account";
   return html`
     scope${" "}
     <span class="mono">${scope}</span>
@@ -94,7 +94,7 @@ function Rules({ rules, matchedId }) {
         title="No rules yet"
         example="microos policy allow orders.place --scope orders:write"
       >
-        Rules decide which accounts and services may use an endpoint or data.
+        Rules decide which accounts and services can call an endpoint or access data.
       <//>
     `;
   }
@@ -110,7 +110,7 @@ function Rules({ rules, matchedId }) {
   `;
   return html`
     <p class="dim" style="margin-bottom:.375rem">
-      Rules are evaluated in this order. The first match decides.
+      Rules are evaluated in this order. The first match wins.
     </p>
     <table class="rules">
       <thead>
@@ -118,8 +118,8 @@ function Rules({ rules, matchedId }) {
           <th class="n" style="width:2rem">#</th>
           <th>Effect</th>
           <th>Resource</th>
-          <th>For</th>
-          <th>Called by</th>
+          <th>Applies to</th>
+          <th>Caller</th>
           <th class="n">Priority</th>
         </tr>
       </thead>
@@ -135,7 +135,7 @@ function Accounts({ accounts }) {
         title="No accounts yet"
         example="microos account create ann --user --scope admin"
       >
-        Without accounts, this console only permits reading.
+        Without accounts, this console is read-only.
       <//>
     `;
   }

@@ -65,7 +65,7 @@ function JsonInput({ type, value, invalid, onChange }) {
 }
 
 function hintFor({ type = "JSON", minimum, maximum }, required) {
-  const hints = [type === "string" ? "text" : type];
+  const hints = [type];
   if (minimum != null) {
     hints.push(maximum == null ? `at least ${minimum}` : `${minimum} to ${maximum}`);
   }
@@ -146,7 +146,9 @@ function CallButton({ name, idempotent, pending }) {
   const [typed, setTyped] = useState("");
   if (!canCall) {
     return html`
-      <p class="note">To call it here, log in with an account that has the scope service:write.</p>
+      <p class="note">
+        To call endpoints, log in with an account that has the service:write scope.
+      </p>
     `;
   }
   const confirmation = html`

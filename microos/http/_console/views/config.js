@@ -20,7 +20,7 @@ function parse(text) {
 }
 
 // Validates a draft against the types that running services declare. `errors` is null until the
-// result for this very draft has arrived.
+// result for the current draft has arrived.
 function useValidation(name, version, draft) {
   const [result, setResult] = useState(null);
   const { value, syntaxError } = parse(draft);
@@ -60,9 +60,9 @@ function ValidationStatus({ syntaxError, errors, changed }) {
       `,
     );
   }
-  if (changed) return errors ? "All running programs accept the value." : "Checking…";
+  if (changed) return errors ? "The value is valid for all running services." : "Validating…";
   if (canWrite) return "The value is validated as you type.";
-  return "To change the value, log in with an account that has the scope config:write.";
+  return "To change the value, log in with an account that has the config:write scope.";
 }
 
 function Editor({ name, text, changed, validation, onInput, onDiscard, onReview }) {
@@ -116,7 +116,7 @@ function Review({ name, doc, text, reason, error, outdated, onReason, onBack, on
       </p>
       <${Diff} before=${formatJson(doc.value)} after=${text} />
       <label class="f">
-        <span>Reason for the change. The history shows it.</span>
+        <span>Reason for the change (recorded in the history)</span>
         <input ref=${input} value=${reason} onInput=${(event) => onReason(event.target.value)} />
       </label>
       ${
@@ -261,7 +261,9 @@ function DocumentEditor({ name, doc, onSaved }) {
     "effective" in doc &&
     html`
       <details class="note">
-        <summary>This node also uses values of files, the environment or overrides.</summary>
+        <summary>
+          On this node, files, environment variables or overrides also affect the value.
+        </summary>
         <pre class="code wrap">${formatJson(doc.effective)}</pre>
       </details>
     `;
@@ -269,8 +271,8 @@ function DocumentEditor({ name, doc, onSaved }) {
     savedVersion &&
     html`
       <div class="note accent" role="status">
-        <b>Version ${savedVersion} is committed.</b>
-        ${" "}All nodes receive it.
+        <b>Version ${savedVersion} saved.</b>
+        ${" "}It is being applied on all nodes.
       </div>
     `;
   const conflict = html`
@@ -357,7 +359,7 @@ function Documents({ documents, selected, onSaved }) {
     const example = `microos config set orders.limits '{"per_minute": 600}'`;
     return html`
       <${EmptyState} title="No config documents yet" example=${example}>
-        Code, the command line and this console edit the same documents.
+        You can create one from code or from the command line.
       <//>
     `;
   }

@@ -1,4 +1,4 @@
-// Databases: those that nodes serve, their tables, and the records of one table.
+// Databases: the ones that nodes serve, their tables, and the records of one table.
 import { useState } from "preact/hooks";
 import { useRoute } from "../context.js";
 import {
@@ -24,9 +24,9 @@ import {
 
 const NODE_STATUS = { passing: "alive", warning: "warn", critical: "error" };
 const HEALTH = {
-  ok: "The database answers.",
-  warn: "Some nodes cannot use the database.",
-  error: "No node can use the database.",
+  ok: "The database is healthy.",
+  warn: "Some nodes cannot reach the database.",
+  error: "No node can reach the database.",
 };
 
 function Summary({ database: { health, nodes, kind, rate, p99_ms, error_rate } }) {
@@ -61,7 +61,7 @@ function RecordTable({ records, filtered }) {
     </tr>
   `;
   const [title, hint] = filtered
-    ? ["No record has this ID", "The search matches the whole ID."]
+    ? ["No record has this ID", "The search requires an exact match."]
     : ["No records yet", "Services write records with node.db.table."];
   return html`
     <table>
@@ -137,7 +137,7 @@ function Tables({ database, selected }) {
   const table = tables.find(({ name }) => name === selected) ?? tables[0];
   if (!table) {
     return html`
-      <${EmptyState} title="No tables yet">A table is created by its first use.<//>
+      <${EmptyState} title="No tables yet">Tables are created on first use.<//>
     `;
   }
   const renderLink = ({ name }) => html`
@@ -163,7 +163,7 @@ function DatabaseBrowser({ databases }) {
         title="No databases yet"
         example="microos-node --db shop=postgresql://shop@10.0.0.5/shop"
       >
-        A node serves a database to all others.
+        Connect one node to a database to make it available to the whole cluster.
       <//>
     `;
   }
@@ -197,7 +197,7 @@ export default function Databases() {
       parent=${selected && ["Databases", "#/databases"]}
       reply=${reply}
       flush
-      missingNote="Rates exclude them"
+      missingNote="Their calls are not counted"
     >
       ${(databases) => html`
         <${DatabaseBrowser} databases=${databases} />

@@ -1,4 +1,4 @@
-// Events: the topics, and for one topic the groups that subscribe to it and its latest events.
+// Events: the topics, and for one topic its consumer groups and latest events.
 import { useRoute } from "../context.js";
 import { formatJson, formatNumber, formatTime } from "../format.js";
 import { html } from "../html.js";
@@ -6,7 +6,7 @@ import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { EmptyState, NodeLink, PickList, StatusIcon } from "../widgets.js";
 
-const MAX_LAG = 10000; // A node stops counting here.
+const MAX_LAG = 10000; // Nodes stop counting lag at this value.
 
 const isHealthy = (group) => group.consumers.length > 0 && !group.failing;
 
@@ -44,12 +44,12 @@ function GroupRow({ group }) {
 function Groups({ groups }) {
   if (!groups.length)
     return html`
-      <p class="dim">No group subscribes to this topic.</p>
+      <p class="dim">This topic has no consumer groups.</p>
     `;
   const renderWarning = ({ name }) => html`
     <p class="note warn" style="margin-top:.75rem">
       <b>${name}</b>
-      ${" "}has no members. Its events wait until a service with this group starts.
+      ${" "}has no active consumers. Its lag grows until one starts.
     </p>
   `;
   return html`
@@ -57,9 +57,9 @@ function Groups({ groups }) {
       <thead>
         <tr>
           <th>Group</th>
-          <th class="mid">Members</th>
-          <th class="n">Failed</th>
-          <th class="n">Not handled</th>
+          <th class="mid">Consumers</th>
+          <th class="n">Failing</th>
+          <th class="n">Lag</th>
         </tr>
       </thead>
       <tbody>
@@ -99,7 +99,7 @@ function Topic({ name, groups = [] }) {
   return html`
     <div class="stack" style="gap:1.5rem">
       <section class="sec">
-        <h2>Groups that subscribe to ${name}</h2>
+        <h2>Consumer groups for ${name}</h2>
         <${Groups} groups=${groups} />
       </section>
       <section class="sec">
@@ -133,7 +133,7 @@ function TopicBrowser({ streams, idle_groups, searched }) {
     const example = `microos event publish order.placed '{"id": "o-1"}'`;
     return html`
       <${EmptyState} title="No events yet" example=${example}>
-        A topic appears with its first event.
+        Topics appear here once an event is published to them.
       <//>
     `;
   }
@@ -152,7 +152,7 @@ function TopicBrowser({ streams, idle_groups, searched }) {
   `;
   const idleGroups = html`
     <section class="sec" style="margin-top:1.5rem">
-      <h2>Groups whose topics have no events</h2>
+      <h2>Consumer groups without events</h2>
       <${Groups} groups=${idle_groups} />
     </section>
   `;
@@ -166,7 +166,7 @@ function TopicBrowser({ streams, idle_groups, searched }) {
         badge=${renderBadge}
       >
         <p class="dim" style="padding:0 .5rem .5rem">
-          Topics of the latest ${formatNumber(searched)} events
+          Topics in the last ${formatNumber(searched)} events
         </p>
       <//>
       <div>

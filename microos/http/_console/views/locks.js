@@ -35,7 +35,7 @@ function LeaseTable({ leases, kind, holder }) {
   const renderWarning = ({ name, node, state }) => html`
     <p class="note warn" style="margin-top:.75rem">
       <b>${node}</b>
-      ${" "}is ${state}, and holds${" "}
+      ${" "}${state === "left" ? "has left" : `is ${state}`} but still holds${" "}
       <b>${name}</b>
       . When its lease expires, the next node gets a higher fencing token. Storage that checks the
       token rejects later writes from ${node}.
@@ -66,7 +66,7 @@ function Leases({ owners }) {
   const leaders = leases.filter(({ namespace }) => namespace === LEADERS);
   const noLocks = html`
     <${EmptyState} title="No locks held" example=${EXAMPLE}>
-      A lock is listed while a node holds it.
+      Locks appear here while they are held.
     <//>
   `;
   return html`
@@ -89,7 +89,7 @@ function Leases({ owners }) {
                 <${LeaseTable} leases=${leaders} kind="Election" holder="Leader" />
               `
             : html`
-                <p class="dim">No service elects a leader.</p>
+                <p class="dim">No active leader elections.</p>
               `
         }
       </section>

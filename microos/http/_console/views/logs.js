@@ -16,7 +16,7 @@ const LEVELS = [
 ];
 const LEVEL_CLASS = { error: "error", warn: "warn", debug: "dim" };
 const LEVEL_NAMES = { warning: "warn", critical: "error" };
-const MAX_FOUND_RECORDS = 120;
+const MAX_SEARCH_RESULTS = 120;
 const MAX_LIVE_RECORDS = 500;
 const CLOCK_SKEW_MS = 5000;
 
@@ -268,7 +268,7 @@ export default function Logs() {
     </button>
     <${TimeRangeSelect} />
   `;
-  // A record belongs to a service only if its node runs no other.
+  // A record can only be attributed to a service if its node hosts no others.
   const dedicated = (nodes ?? []).filter(({ services }) => services.length === 1);
   const services = new Map(dedicated.map((node) => [node.name, node.services[0].split(" ")[0]]));
   const withService = (record) => ({ ...record, service: services.get(record.node) ?? "" });
@@ -277,7 +277,7 @@ export default function Logs() {
   const renderData = () => html`
     <${Filters} nodes=${nodes} />
     <${Results}
-      records=${[...tail.records, ...found.slice(-MAX_FOUND_RECORDS).reverse()].map(withService)}
+      records=${[...tail.records, ...found.slice(-MAX_SEARCH_RESULTS).reverse()].map(withService)}
       histogram=${histogramOf(found, end, seconds)}
       expandedId=${expandedId}
       onExpand=${setExpandedId}

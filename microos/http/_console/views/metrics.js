@@ -1,4 +1,4 @@
-// Metrics: charts over the whole cluster.
+// Metrics: cluster-wide charts.
 import { Chart } from "../charts.js";
 import { useTimeRange } from "../context.js";
 import { formatMs, formatPercent, formatRate } from "../format.js";
@@ -10,7 +10,7 @@ import { EmptyState, TimeRangeSelect } from "../widgets.js";
 const FORMATS = { ms: formatMs, ratio: formatPercent, "/s": formatRate };
 const COLORS = ["var(--accent-3)", "var(--accent-2)", "var(--accent)"];
 
-// The last series gets the strongest colour.
+// The last series gets the strongest color.
 const withColor = (series, i, all) => ({
   ...series,
   color: series.is_error ? "var(--error-mark)" : COLORS.at(i - all.length),

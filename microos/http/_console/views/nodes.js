@@ -157,7 +157,7 @@ function describeState({ state, incarnation, since }) {
   if (state === "alive") return `is alive (incarnation ${incarnation}).`;
   const outlook =
     state === "suspect"
-      ? "If it does not respond, it is declared dead."
+      ? "It will be declared dead unless it responds."
       : "Its slots are replicated to other nodes.";
   return `has been ${state} for ${formatSeconds((Date.now() - since) / 1000)}. ${outlook}`;
 }
@@ -333,7 +333,7 @@ export default function Nodes() {
   const ring = useApi("/ring?slots=true", ringOf);
   const raft = useApi("/raft");
   return html`
-    <${Page} title="Nodes" reply=${reply} missingNote="Their load is the last reported value">
+    <${Page} title="Nodes" reply=${reply} missingNote="Showing their last reported load">
       ${(nodes) => html`
         <${Members} nodes=${nodes} ring=${ring.data} raft=${raft.data} />
       `}

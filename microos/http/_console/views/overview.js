@@ -75,12 +75,12 @@ function Health({ health, alerts, service_count, metrics }) {
   const headline =
     health === "ok" ? `All services are healthy${hadErrors ? " now" : ""}` : alerts[0].title;
   const failures = html`
-    Some earlier calls have failed:${" "}
+    Some calls failed earlier:${" "}
     <a class="link" href="#/traces?errors=1">failed traces</a>
   `;
   const summary = html`
     <p class="soft">
-      ${service_count === 1 ? "One service is" : `${service_count} services are`} available.
+      ${service_count === 1 ? "1 service is" : `${service_count} services are`} available.
       ${hadErrors && failures}
     </p>
   `;
@@ -233,7 +233,7 @@ export default function Overview() {
     <${Page}
       title="Overview"
       reply=${reply}
-      missingNote="Totals exclude them"
+      missingNote="Their calls are not counted"
       tools=${html`
         <${TimeRangeSelect} />
       `}

@@ -9,7 +9,7 @@ const ROW_HEIGHT = 118;
 
 const worstFirst = (a, b) => b.error_rate - a.error_rate || b.rate - a.rate;
 
-// Reduces a large map to `limit` services: the unhealthy or else the busiest, and their neighbours.
+// Reduces a large map to `limit` services: the unhealthy or else the busiest, and their neighbors.
 function reduceMap({ services, edges }, limit) {
   if (services.length <= limit) return { services, edges };
   const unhealthy = services.filter(({ health }) => health !== "ok");
@@ -49,17 +49,17 @@ function assignLayers({ services, edges }, useLanes) {
     }
     return [from, ...lanes, to];
   });
-  const neighbours = {};
+  const neighbors = {};
   for (const route of routes) {
     route.slice(1).forEach((name, i) => {
-      (neighbours[name] ||= []).push(route[i]);
-      (neighbours[route[i]] ||= []).push(name);
+      (neighbors[name] ||= []).push(route[i]);
+      (neighbors[route[i]] ||= []).push(name);
     });
   }
 
   const layers = byDepth.filter(Boolean);
   const barycenter = (name, ownLayer) => {
-    const positions = (neighbours[name] ?? []).map((other) => {
+    const positions = (neighbors[name] ?? []).map((other) => {
       const layer = layers.find((names) => names.includes(other));
       return layer === ownLayer ? 0.5 : (layer.indexOf(other) + 0.5) / layer.length;
     });
@@ -161,7 +161,7 @@ export function ServiceMap({ data, showAll }) {
       .reverse()
       .map((e) => [e.to, e]),
   );
-  const isLabelled = (edge) => {
+  const isLabeled = (edge) => {
     if (edge.from === active) return true;
     const isRelevant = active ? edge.to === active : errorLevel(edge.error_rate);
     return isRelevant && worstCalls.get(edge.to) === edge;
@@ -210,7 +210,7 @@ export function ServiceMap({ data, showAll }) {
         aria-label="Service map"
       >
         ${graph.edges.map(renderEdge)} ${graph.services.map(renderBox)}
-        ${hasLabels && graph.edges.filter(isLabelled).map(renderLabel)}
+        ${hasLabels && graph.edges.filter(isLabeled).map(renderLabel)}
       </svg>
     </div>
   `;

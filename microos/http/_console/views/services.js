@@ -88,7 +88,7 @@ function ServiceTable({ services, filter }) {
   if (!services.length) {
     return html`
       <${EmptyState} title="No services yet">
-        Start a node that provides a service. The service then appears here.
+        Services appear here once a node that hosts them joins the cluster.
       <//>
     `;
   }
@@ -129,7 +129,12 @@ function ServiceList() {
     <${TimeRangeSelect} />
   `;
   return html`
-    <${Page} title="Services" reply=${reply} missingNote="Rates exclude them" tools=${tools}>
+    <${Page}
+      title="Services"
+      reply=${reply}
+      missingNote="Their calls are not counted"
+      tools=${tools}
+    >
       ${(services) => html`
         <${ServiceTable} services=${services} filter=${filter} />
       `}
@@ -208,7 +213,10 @@ function Connections({ service: { callers, dependencies } }) {
 
 function Endpoints({ endpoints, onTry }) {
   const idempotent = html`
-    <span class="dim mid" title="A repeated call has no further effect. microos may retry it.">
+    <span
+      class="dim mid"
+      title="Repeating a call has no additional effect, so it is safe to retry."
+    >
       idempotent
     </span>
   `;
@@ -321,7 +329,7 @@ function ServiceDetail({ name }) {
       title=${name}
       parent=${["Services", "#/services"]}
       reply=${reply}
-      missingNote="Rates exclude them"
+      missingNote="Their calls are not counted"
       tools=${tools}
     >
       ${renderData}

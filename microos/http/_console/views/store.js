@@ -54,7 +54,7 @@ function Replication({ store }) {
 }
 
 function KeyDetail({ path, entry: { key, value, version, expires } }) {
-  // A key sorts before all others that begin with it.
+  // A key sorts before all other keys that have it as a prefix.
   const [placement] = useApi(`${path}?${new URLSearchParams({ prefix: key })}`).data?.entries ?? [];
   const { replicas, slot } = placement?.key === key ? placement : { replicas: [], slot: "–" };
   const renderReplica = ({ node, state }, i) => html`
@@ -91,7 +91,7 @@ function KeyDetail({ path, entry: { key, value, version, expires } }) {
         <dt>Version</dt>
         <dd class="mono">${version}</dd>
         <dt>Slot</dt>
-        <dd>${slot ?? "none, because the bucket is durable"}</dd>
+        <dd>${slot ?? "none (durable bucket)"}</dd>
         <dt>Expires</dt>
         <dd>${expires == null ? "never" : `in ${formatSeconds(expires)}`}</dd>
       </dl>
@@ -111,7 +111,7 @@ function KeyTable({ path, entries, selected }) {
     `;
   };
   const noKeys = html`
-    <${EmptyState} title="No matching keys">The search matches the beginning of a key.<//>
+    <${EmptyState} title="No matching keys">The search matches key prefixes.<//>
   `;
   return html`
     <table>
@@ -182,7 +182,7 @@ function BucketBrowser({ store }) {
     const example = `microos kv put carts ann '["book"]' --ttl 3600`;
     return html`
       <${EmptyState} title="No buckets yet" example=${example}>
-        A bucket appears with its first key.
+        Buckets appear here once they contain a key.
       <//>
     `;
   }

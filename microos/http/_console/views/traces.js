@@ -24,7 +24,7 @@ const DURATIONS = [
 ];
 
 // Adds the fields that the view shows to a span, or to the summary of a trace.
-function describe(span) {
+function withDisplayFields(span) {
   const dot = span.name.lastIndexOf(".");
   return {
     ...span,
@@ -35,11 +35,11 @@ function describe(span) {
   };
 }
 
-const summariesOf = ({ data }) => data.traces.map(describe);
+const summariesOf = ({ data }) => data.traces.map(withDisplayFields);
 
 function traceOf({ data: { id, spans: rows } }) {
   const spans = rows.map(({ span, depth, start }) => ({
-    ...describe(span),
+    ...withDisplayFields(span),
     depth,
     start_ms: 1000 * start,
   }));
@@ -169,7 +169,7 @@ function Results({ traces }) {
     `;
     return html`
       <${EmptyState} title="No matching traces" action=${clear}>
-        Extend the time range or remove a filter.
+        Widen the time range or remove a filter.
       <//>
     `;
   }
@@ -393,7 +393,7 @@ function Waterfall({ trace }) {
       </div>
       ${spans.map(renderSpan)}
     </div>
-    <p class="dim" style="margin:.5rem 0 1.5rem">The critical path is in full colour.</p>
+    <p class="dim" style="margin:.5rem 0 1.5rem">The critical path is highlighted.</p>
     <div class="half">
       <${SpanDetail} span=${selected} />
       <${TraceLogs} trace=${trace} />

@@ -42,7 +42,7 @@ function SplitEditor({ service, shares: [[current], [next, savedPercent]] }) {
       <//>
       <div class="row">
         <button class="btn primary" disabled=${typed !== service} onClick=${save}>
-          Change the split
+          Apply split
         </button>
         <button class="btn plain" onClick=${reset}>Cancel</button>
       </div>
@@ -71,13 +71,13 @@ function SplitEditor({ service, shares: [[current], [next, savedPercent]] }) {
   `;
 }
 
-function whyReadOnly(versionCount, canWrite) {
+function readOnlyReason(versionCount, canWrite) {
   if (versionCount === 1) return "To split the traffic, start an instance of another version.";
   if (versionCount > 2) {
-    return "To split the traffic between more than two versions, use the command microos route.";
+    return "To split the traffic between more than two versions, use the microos route command.";
   }
   if (versionCount === 2 && canWrite) return null;
-  return "To change the split, log in with an account that has the scope route:write.";
+  return "To change the split, log in with an account that has the route:write scope.";
 }
 
 export function TrafficSplit({ service }) {
@@ -85,7 +85,7 @@ export function TrafficSplit({ service }) {
     version,
     Math.round(share * 100),
   ]);
-  const hint = whyReadOnly(shares.length, useScope("route:write"));
+  const hint = readOnlyReason(shares.length, useScope("route:write"));
   const readOnly = html`
     <${SplitBar} shares=${shares} />
     <p class="dim" style="margin-top:.5rem">${hint}</p>
