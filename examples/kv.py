@@ -1,4 +1,4 @@
-"""The store: typed buckets with atomic updates, conditional writes, lifetimes and scans."""
+"""The key-value store: typed buckets, atomic updates, compare-and-set, TTLs and scans."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ async def main() -> None:
         await b.wait_ready()
         carts = a.kv.bucket("carts", list[str], ttl=3600.0)
 
-        # `update` loses no item, although both nodes change the same key at the same time.
+        # `update` is atomic, so no item is lost when both nodes change the key concurrently.
         def add(node: microos.Node, item: str) -> asyncio.Future[list[str]]:
             bucket = node.kv.bucket("carts", list[str])
             change = bucket.update("ann", lambda items: [*items, item], initial=[])
@@ -25,7 +25,7 @@ async def main() -> None:
         try:
             await carts.put("ann", ["vase"], if_version=read.version)
         except microos.ConflictError as error:
-            print("a second write to the same version:", error)
+            print("a write based on a stale version fails:", error)
 
         await carts.put_many({"bob": ["pen"], "cid": ["cup"]})
         print("all carts:", [item async for item in b.kv.bucket("carts").scan()])

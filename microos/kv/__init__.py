@@ -1,4 +1,4 @@
-"""The store: typed buckets, replicated in memory or durably through the Raft log."""
+"""The key-value store: typed buckets, replicated in memory or durably through the Raft log."""
 
 from typing import TYPE_CHECKING
 

@@ -1,19 +1,19 @@
-"""A bucket: keys in their own namespace with values of one type.
+"""Buckets: namespaces of keys whose values share one type.
 
     carts = node.kv.bucket("carts", Cart, ttl=3600.0)
     await carts.put("ann", Cart(("book",)))
     cart = await carts.get("ann")
 
-| level | write acknowledged by | read answered by | during a network partition |
+| consistency level | a write waits for | a read queries | during a network partition |
 |---|---|---|---|
-| `quorum` (default) | a majority of owners | a majority, the newest wins | one side at most works |
-| `consistency_one` | one owner, sent to all | one owner | both sides work, merged afterwards |
+| `quorum` (default) | a majority of replicas | a majority; newest wins | at most one side works |
+| `one` | one replica, sent to all | one replica | both sides work and merge later |
 
-Writes with `if_absent` or `if_version` are linearizable, whichever node they come from.
+Writes with `if_absent` or `if_version` are linearizable across all nodes.
 
-`Bucket` checks, encodes and decodes. Its subclasses read and write the entries (`ring/entry.py`):
-`RingBucket` in the cluster's memory, `DurableBucket` on the replicated log, and `ServerBucket` on a
-server such as Redis.
+`Bucket` validates arguments and encodes and decodes values. Its subclasses store the entries
+(`ring/entry.py`): `RingBucket` in the cluster's memory, `DurableBucket` in the Raft log, and
+`ServerBucket` on an external server such as Redis.
 """
 
 from __future__ import annotations
@@ -58,28 +58,40 @@ K = TypeVar("K", bound=str | bytes)
 T = TypeVar("T")
 
 ConsistencyLevel = Literal["one", "quorum"]
-"""A consistency level: how many replicas must respond."""
+"""How many replicas must respond to an operation: any one (`"one"`) or a majority (`"quorum"`)."""
 
 CONSISTENCY_LEVELS = ("one", "quorum")
 
 TIMEOUT_MAX = 1e9
-"""Longer timeouts are cut to this [s], so that they fit into the fields of messages."""
+"""Timeouts are clamped to this many seconds so that they fit into message fields."""
 
 VERSION_LIMIT = 1 << 127
-"""Versions stay below this even if a faulty node advanced the clock (`ring/version_clock.py`)."""
+"""An upper bound on versions, even if a faulty node advances the clock
+(`ring/version_clock.py`).
+"""
 
 
 class Item(msgspec.Struct, Generic[T], frozen=True):
-    """A value with its version and remaining lifetime."""
+    """A stored value with its version and remaining TTL, as returned by `Bucket.read`.
+
+    Example:
+        >>> sessions = node.kv.bucket("sessions", str)
+        >>> version = await sessions.put("s-1", "ann")
+        >>> item = await sessions.read("s-1")
+        >>> item.value, item.version == version, item.expires
+        ('ann', True, None)
+    """
 
     value: T
+    """The decoded value."""
     version: Version
+    """The version of the write that stored the value, for use as `if_version`."""
     expires: float | None
-    """Remaining lifetime [s]. None: until it is deleted."""
+    """Seconds until the value expires, or None if it has no TTL."""
 
 
 class BucketOptions(NamedTuple):
-    """The arguments of `Kv.bucket` that apply to every kind of bucket, and the default timeout."""
+    """The `Kv.bucket` arguments that apply to every kind of bucket, plus the default timeout."""
 
     name: str
     type: Any
@@ -89,22 +101,44 @@ class BucketOptions(NamedTuple):
 
 
 class _KeyAbsentError(Exception):
-    """The key has no value, so there is nothing to change."""
+    """Aborts an update because the key doesn't exist."""
 
 
 class Bucket(Handle, Generic[T]):
-    """A handle to a bucket. Made by `node.kv.bucket`."""
+    """A namespace of keys in the key-value store, whose values all have type `T`.
+
+    Don't instantiate this class directly; call `node.kv.bucket`. Keys are strings (stored as UTF-8)
+    or bytes, from 1 to 1,024 bytes long, and an encoded value may be up to 1 MiB. Values are
+    validated against the bucket's type whenever they are written or read.
+
+    In addition to the exceptions that it lists, an operation raises `TypeError` or `ValueError` for
+    an invalid argument, `LimitError` for a key that is empty or too long, and `UnauthorizedError` if
+    the authorization policy denies access to the bucket.
+
+    Reads can be cancelled safely at any time. A cancelled write may or may not take effect, as if
+    it had raised `UncertainError`.
+
+    Example:
+        >>> carts = node.kv.bucket("carts", list[str], ttl=3600.0)
+        >>> version = await carts.put("ann", ["book"])
+        >>> await carts.get("ann")
+        ['book']
+        >>> version = await carts.delete("ann")
+        >>> await carts.exists("ann")
+        False
+    """
 
     def __init__(self, options: BucketOptions) -> None:
         name, type, ttl, consistency, timeout = options
         require_str("a bucket name", name)
         if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
             raise ValueError(
-                f"a bucket name has 1 to {limits.KV_BUCKET_LENGTH} bytes and no zero byte, "
-                f"found {name!r}"
+                f"a bucket name must be 1 to {limits.KV_BUCKET_LENGTH} bytes long and contain no "
+                f"null byte, "
+                f"got {name!r}"
             )
         self.name = name
-        """The name of the bucket."""
+        """The bucket's name."""
         self._ttl = _validate_ttl(ttl)
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
@@ -120,17 +154,16 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> T | None:
-        """Return the value of `key`, or None if it has none.
+        """Return the value of `key`, or None if the key doesn't exist.
 
         Args:
-            key: 1 to 1024 bytes. A str is encoded as UTF-8.
-            consistency: Default: the bucket's level.
-            timeout: Default: the node's `kv.timeout` [s].
+            key: The key, as a string or bytes.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
 
         Raises:
-            NoQuorumError: Too few owners of the key answered.
-            RejectedError: The stored value is not of this bucket's type.
-            TypeError: An argument has the wrong type.
+            NoQuorumError: If too few replicas responded in time.
+            RejectedError: If the stored value doesn't match the bucket's type.
         """
         consistency_one, wait = (
             self._is_consistency_one(consistency),
@@ -149,9 +182,18 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Item[T] | None:
-        """Return the value of `key` with its version and remaining lifetime, or None.
+        """Return the value of `key` with its version and remaining TTL, or None if it is absent.
 
-        Raises the same errors as `get`.
+        Pass the version to `put` or `delete` as `if_version` to perform a compare-and-set.
+
+        Args:
+            key: The key, as a string or bytes.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
+
+        Raises:
+            NoQuorumError: If too few replicas responded in time.
+            RejectedError: If the stored value doesn't match the bucket's type.
         """
         consistency_one, wait = (
             self._is_consistency_one(consistency),
@@ -167,7 +209,16 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Return whether `key` has a value. Raises the same errors as `get`."""
+        """Return whether `key` exists, without decoding its value.
+
+        Args:
+            key: The key, as a string or bytes.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
+
+        Raises:
+            NoQuorumError: If too few replicas responded in time.
+        """
         entry = await self._read(
             _encode_key(key), self._is_consistency_one(consistency), self._resolve_timeout(timeout)
         )
@@ -181,16 +232,29 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> dict[K, T]:
-        """Return the values of many keys, without the keys that have none.
+        """Return a dictionary with the values of those `keys` that exist.
 
-        All keys are read at the same time, with one request to each owner. Each value is as new as
-        that of `get`. Raises the same errors as `get`, if any key cannot be read.
+        The keys are read concurrently, in batched requests to each replica owner. Every value is as
+        fresh as one returned by `get`, but together they don't form an atomic snapshot.
 
         Args:
-            timeout: Longest wait for each thousand keys [s]. Default: the node's `kv.timeout`.
+            keys: A collection of string or bytes keys.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+            timeout: Seconds to wait for each batch of 1,024 keys. Defaults to the `kv.timeout`
+                setting.
+
+        Raises:
+            NoQuorumError: If too few replicas of any key responded in time.
+            RejectedError: If a stored value doesn't match the bucket's type.
+
+        Example:
+            >>> prices = node.kv.bucket("prices", int)
+            >>> versions = await prices.put_many({"book": 12, "pen": 2})
+            >>> await prices.get_many(["pen", "lamp"])
+            {'pen': 2}
         """
         if isinstance(keys, str | bytes):
-            raise TypeError(f"expected a list of keys, found {keys!r}; use get for one key")
+            raise TypeError(f"expected a list of keys, got {keys!r}; use get() for a single key")
         names = {key: _encode_key(key) for key in keys}
         consistency_one, wait = (
             self._is_consistency_one(consistency),
@@ -202,7 +266,7 @@ class Bucket(Handle, Generic[T]):
     async def _read_values(
         self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:
-        """Return the keys that have a value, each with its encoded value."""
+        """Return the keys that exist, each with its encoded value."""
         entries = await self._read_all(list(names.values()), consistency_one, wait)
         return [
             (key, value_of(entry))
@@ -222,16 +286,18 @@ class Bucket(Handle, Generic[T]):
     def scan(
         self, prefix: Any = "", *, after: Any = None, timeout: float | None = None
     ) -> Scan[Any, T]:
-        """Return an async iterator over (key, value), sorted by the bytes of the keys.
+        """Return an async iterator over (key, value) pairs, in byte order of the keys.
 
-        It yields each key once that has a value during the whole iteration. A key that is written
-        or deleted meanwhile may be missing. Nodes may join, leave and fail. After an error, the
-        iteration can go on.
+        Every key that exists throughout the scan is yielded exactly once, even if nodes join, leave
+        or fail. Keys that are written or deleted during the scan may or may not appear. The
+        iterator raises the same errors as `get`, and you can keep iterating after one.
 
         Args:
-            prefix: Only keys that begin with it. With bytes, the keys are bytes.
-            after: Only keys after this one, to continue an earlier iteration.
-            timeout: Seconds to wait for each batch of keys; `kv.timeout` by default.
+            prefix: Yield only the keys that start with this prefix. Defaults to all keys. Keys are
+                yielded as bytes if the prefix is bytes, and as strings otherwise.
+            after: Yield only the keys that sort after this one, to resume an earlier scan. Defaults
+                to starting at the beginning.
+            timeout: Seconds to wait for each batch of keys. Defaults to the `kv.timeout` setting.
         """
         as_strings, wait = isinstance(prefix, str), self._resolve_timeout(timeout)
         start = _encode_key(prefix) if prefix else b""
@@ -242,7 +308,7 @@ class Bucket(Handle, Generic[T]):
             nonlocal page
             if not page.names:
                 page = await self._find(start, last, wait)
-            # A server returns all its names at once. Their values may not fit into the memory.
+            # An external server returns all names at once, and their values may not fit in memory.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
             by_key = dict(zip(keys, names, strict=True))
@@ -257,16 +323,20 @@ class Bucket(Handle, Generic[T]):
             return key.decode()
         except UnicodeDecodeError as error:
             raise RejectedError(
-                f"bucket {self.name!r}, key {key!r}: the key is no UTF-8 text; scan with a prefix "
-                "of type bytes, such as b''"
+                f"bucket {self.name!r}, key {key!r}: the key is not valid UTF-8; scan with a bytes "
+                "prefix, such as b''"
             ) from error
 
     @any_thread
     def watch(self, key: str | bytes) -> KeyWatch[Item[T] | None]:
-        """Return an async iterator over the states of a key: the present one, then each newer one.
+        """Return an async iterator that yields the current state of a key and then each change.
 
-        The state is an `Item`, or None without a value. A slow reader skips states, and always
-        receives the newest. While the owners of the key cannot be reached, the iterator waits.
+        A state is an `Item`, or None if the key doesn't exist. A slow consumer skips intermediate
+        states but always receives the latest one. While the key's replicas are unreachable, the
+        iterator waits instead of raising an error.
+
+        Args:
+            key: The key, as a string or bytes.
         """
         data = _encode_key(key)
         read = partial(self._read, data, False, self._timeout)
@@ -295,17 +365,17 @@ class Bucket(Handle, Generic[T]):
     # Writing.
 
     def _encode_value(self, key: str | bytes, value: T) -> bytes:
-        """Return the encoded value after checking that this bucket can decode it.
+        """Encode a value, checking that this bucket will be able to decode it again.
 
         Raises:
-            TypeError: The value is not of the bucket's type.
-            LimitError: The value is too long.
+            TypeError: If the value doesn't match the bucket's type.
+            LimitError: If the encoded value is too large.
         """
         data = self._codec.encode(value, f"bucket {self.name!r}, key {key!r}")
         if len(data) > limits.KV_VALUE_MAX:
             raise LimitError(
-                f"bucket {self.name!r}, key {key!r}: the value has {len(data)} bytes, and at most "
-                f"{limits.KV_VALUE_MAX} are allowed; split it over several keys"
+                f"bucket {self.name!r}, key {key!r}: the value is {len(data)} bytes, but at most "
+                f"{limits.KV_VALUE_MAX} are allowed; split it across several keys"
             )
         return data
 
@@ -322,26 +392,41 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Version:
-        """Write a value; return its version.
+        """Store a value and return its new version.
 
         Args:
-            ttl: Lifetime of the value [s], in steps of 1 ms. inf: until it is deleted. Default: the
-                bucket's.
-            if_absent: Write only if the key has no value.
-            if_version: Write only if the key has this version. 0 is the same as `if_absent`.
-            version: The `version` of an `UncertainError`, to repeat that write safely. It never
-                replaces a newer value. Only buckets in the cluster's memory support it.
-            consistency: Default: the bucket's level. A write with a condition always uses `quorum`.
-            timeout: Default: the node's `kv.timeout` [s].
+            key: The key, as a string or bytes.
+            value: A value of the bucket's type.
+            ttl: Seconds until the value expires, rounded up to a millisecond, or `math.inf` for no
+                expiry. Defaults to the bucket's TTL.
+            if_absent: If true, write only if the key doesn't exist. Defaults to False.
+            if_version: If given, write only if the key currently has this version
+                (compare-and-set). Passing 0 is equivalent to `if_absent=True`.
+            version: Retries a write idempotently, given the version from the `UncertainError` that
+                it raised. The retry never overwrites a newer value. This works only for the
+                cluster's in-memory buckets, and can't be combined with a condition.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+                Conditional writes always use `"quorum"`.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
 
         Raises:
-            ConflictError: The condition does not hold (`exists`, `version`, `absent`).
-            NoQuorumError: Too few owners of the key are available; nothing happened.
-            UncertainError: Too few owners acknowledged the write, so it may have happened. Its
-                fact `version` is the version of the write, unless the bucket is durable.
-            LimitError: The key or value is too long (`size`), or the bucket is full (`quota`).
-            OverloadedError: Earlier operations left no room until the deadline.
-            TypeError: The value is not of the bucket's type, or an argument has the wrong type.
+            ConflictError: If the condition failed. The reason is `exists`, `version` or `absent`.
+            NoQuorumError: If too few replicas are available. Nothing was written.
+            UncertainError: If too few replicas acknowledged the write, which may still take effect.
+                For an unconditional write to an in-memory bucket, `facts["version"]` holds the
+                version to retry with.
+            LimitError: If the key or value is too large (reason `size`), or the store is full
+                (reason `quota`).
+            OverloadedError: If the write timed out while queued behind other operations.
+            TypeError: If the value doesn't match the bucket's type.
+
+        Example:
+            >>> owners = node.kv.bucket("owners", str)
+            >>> version = await owners.put("job-1", "ann", if_absent=True)
+            >>> version = await owners.put("job-1", "bob", if_version=version)
+            >>> await owners.put("job-1", "cid", if_absent=True)
+            Traceback (most recent call last):
+            microos.errors.ConflictError: the key already exists...
         """
         data = self._encode_value(key, value)
         ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
@@ -357,21 +442,27 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> dict[K, Version]:
-        """Write many values at the same time, with few requests; return their versions.
+        """Store several values in batched requests, and return the new version of each key.
 
-        Each value is written as by `put`, and independently of the others: another reader may see
-        some of them before the rest.
+        This is not a transaction. Each value is written independently, as if by `put`, so a
+        concurrent reader may see some of them before the others.
 
         Args:
-            ttl: Lifetime of the values [s]. Default: the bucket's.
-            timeout: Longest wait for each thousand values [s]. Default: the node's `kv.timeout`.
+            values: A mapping from string or bytes keys to values of the bucket's type.
+            ttl: Seconds until the values expire, or `math.inf` for no expiry. Defaults to the
+                bucket's TTL.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+            timeout: Seconds to wait for each batch of up to 1,024 values. Defaults to the
+                `kv.timeout` setting.
 
         Raises:
-            UncertainError: Some values were not written, or it is unknown. Their keys are the fact
-                `keys`. All others were written. It is safe to write all of them again.
-            LimitError: With the reason `quota`, the bucket is full. The keys in the fact `keys`
-                were not written, and all others were. Otherwise as for `put`.
-            TypeError, NoQuorumError, OverloadedError: As `put`; nothing was written.
+            UncertainError: If some values may not have been written. Their keys are in
+                `facts["keys"]`, and all others were written. It is safe to write them all again.
+            LimitError: If the store is full (reason `quota`), in which case only the keys in
+                `facts["keys"]` weren't written, or if a key or value is too large.
+            NoQuorumError: If too few replicas are available. Nothing was written.
+            OverloadedError: If the writes timed out while queued. Nothing was written.
+            TypeError: If a value doesn't match the bucket's type. Nothing was written.
         """
         entries = {
             key: (_encode_key(key), self._encode_value(key, value)) for key, value in values.items()
@@ -393,13 +484,13 @@ class Bucket(Handle, Generic[T]):
                 written[key] = result
         if not failed:
             return written
-        # A full bucket is the cause worth naming, because writing again won't help.
+        # Prefer reporting a full store, because retrying won't help in that case.
         first, error = min(failed.items(), key=lambda each: not isinstance(each[1], LimitError))
         is_certain = not any(isinstance(each, UncertainError) for each in failed.values())
         if is_certain and isinstance(error, LimitError):
             raise LimitError(
                 f"bucket {self.name!r}: {len(failed)} of {len(entries)} values were not written, "
-                f"the first with key {first!r}: {error}",
+                f"starting with key {first!r}: {error}",
                 reason=error.reason,
                 keys=tuple(failed),
             ) from error
@@ -407,7 +498,7 @@ class Bucket(Handle, Generic[T]):
             raise error
         raise UncertainError(
             f"bucket {self.name!r}: {len(failed)} of {len(entries)} values may not have been "
-            f"written, the first with key {first!r} ({error}); write them again",
+            f"written, starting with key {first!r} ({error}); write them again",
             keys=tuple(failed),
         ) from error
 
@@ -419,9 +510,22 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Version:
-        """Delete the key, whether or not it exists; return the version of the delete.
+        """Delete a key and return the version of the deletion. The key doesn't have to exist.
 
-        Arguments and errors are those of `put`.
+        Args:
+            key: The key, as a string or bytes.
+            if_version: If given, delete only if the key currently has this version.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+                Conditional deletes always use `"quorum"`.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
+
+        Raises:
+            ConflictError: If the key doesn't have the version `if_version`.
+            NoQuorumError: If too few replicas are available. Nothing was deleted.
+            UncertainError: If too few replicas acknowledged the delete, which may still take
+                effect.
+            OverloadedError: If the delete timed out while queued, or there is no memory for its
+                tombstone.
         """
         condition = _condition(False, if_version)
         return await self._put(key, None, 0, condition, None, consistency, timeout)
@@ -436,22 +540,32 @@ class Bucket(Handle, Generic[T]):
         ttl: float | None = None,
         timeout: float | None = None,
     ) -> T:
-        """Replace the value by `change(value)` atomically; return the new value.
+        """Atomically replace a value with `change(value)`, and return the new value.
 
-        Updates of one key take turns, and those of one node are written together. If `change`
-        raises, the value stays the same and the exception is passed on.
+        Concurrent updates of a key are serialized across the cluster, and those from the same node
+        are batched into a single write. If `change` raises an exception, it propagates to the
+        caller and the value is left unchanged.
 
         Args:
-            change: Returns the new value for the current one. May be called several times.
-            initial: Passed to `change` if the key has no value.
-            ttl: Lifetime of the new value [s]. Default: the remaining lifetime of the old value,
-                else the bucket's.
-            timeout: Longest wait for all attempts together [s]. Default: the node's `kv.timeout`.
+            key: The key, as a string or bytes.
+            change: A synchronous function that takes the current value and returns the new one. It
+                may be called more than once, so it should have no side effects.
+            initial: The value to pass to `change` if the key doesn't exist.
+            ttl: Seconds until the new value expires, or `math.inf` for no expiry. Defaults to the
+                old value's remaining TTL if it has one, and to the bucket's TTL otherwise.
+            timeout: Seconds to wait, across all attempts. Defaults to the `kv.timeout` setting.
 
         Raises:
-            UnavailableError: Nothing was changed. Other updates of the key or its owners took too
-                long, or too many updates are waiting.
-            UncertainError, NoQuorumError, LimitError, TypeError: As `put`.
+            UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
+                was changed.
+            UncertainError: If the write wasn't acknowledged in time. It may still take effect.
+            LimitError: If the new value is too large, or the store is full.
+            TypeError: If `change` returns a value that doesn't match the bucket's type.
+
+        Example:
+            >>> carts = node.kv.bucket("carts", list[str])
+            >>> await carts.update("ann", lambda items: [*items, "book"], initial=[])
+            ['book']
         """
         return await in_node(self._update(key, change, initial, ttl, timeout, caller_executor()))
 
@@ -471,14 +585,16 @@ class Bucket(Handle, Generic[T]):
         def apply_change(entry: bytes | None) -> bytes:
             ttl_ms = 0
             if entry is None or is_tombstone(entry):
-                value = deepcopy(initial)  # `change` may have modified it in an earlier attempt.
+                value = deepcopy(initial)  # `change` may have mutated it in an earlier attempt.
             else:
                 value, ttl_ms = self._decode_value(key, value_of(entry)), expiry_of(entry)
             value = change(value)
             if new_ttl is not None or not ttl_ms:
                 ttl_ms = ttl_to_ms(new_ttl or self._ttl)
             results.append(value)
-            return pack_entry(NO_VERSION, end=ttl_ms, flags=0, value=self._encode_value(key, value))
+            return pack_entry(
+                NO_VERSION, expiry=ttl_ms, flags=0, value=self._encode_value(key, value)
+            )
 
         await self._change(data, apply_change, self._resolve_timeout(timeout), executor)
         return results[-1]
@@ -492,21 +608,45 @@ class Bucket(Handle, Generic[T]):
         ttl: float | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Add `amount` to a number atomically, which is 0 without a value; return the new number.
+        """Atomically add `amount` to a counter and return the result. A missing key counts as 0.
 
-        It is an `update`, with the same arguments and errors: each call that returns has counted
-        exactly once. After an `UncertainError` it has counted once or not at all.
+        A call that returns has been counted exactly once.
+
+        Args:
+            key: The key, as a string or bytes.
+            amount: The integer to add, which may be negative. Defaults to 1.
+            ttl: Seconds until the counter expires, or `math.inf` for no expiry. Defaults to its
+                remaining TTL if it has one, and to the bucket's TTL otherwise.
+            timeout: Seconds to wait, across all attempts. Defaults to the `kv.timeout` setting.
+
+        Raises:
+            UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
+                was changed.
+            UncertainError: If the outcome is unknown. The call was counted once or not at all.
+            LimitError: If the store is full.
+
+        Example:
+            >>> hits = node.kv.bucket("hits", int)
+            >>> await hits.incr("home"), await hits.incr("home", 10)
+            (1, 11)
         """
         executor = run_inline if self._codec.is_primitive else caller_executor()
         return await in_node(self._update(key, lambda n: n + amount, 0, ttl, timeout, executor))
 
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
-        """Give the value of `key` a new lifetime; return False if there is no value.
+        """Set a new TTL on a key. Return True if the key exists and False if it doesn't.
 
-        The stored bytes stay as they are, whatever this handle's type. It raises like `update`.
+        The stored bytes are not decoded or changed, so the bucket's type doesn't matter.
 
         Args:
-            ttl: Lifetime from now on [s]. inf: until it is deleted.
+            key: The key, as a string or bytes.
+            ttl: Seconds from now until the value expires, or `math.inf` to remove its TTL.
+            timeout: Seconds to wait, across all attempts. Defaults to the `kv.timeout` setting.
+
+        Raises:
+            UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
+                was changed.
+            UncertainError: If the write wasn't acknowledged in time. It may still take effect.
         """
         require_seconds("ttl", ttl)
         ttl_ms = ttl_to_ms(_validate_ttl(ttl))
@@ -514,7 +654,7 @@ class Bucket(Handle, Generic[T]):
         def with_ttl(entry: bytes | None) -> bytes:
             if entry is None or is_tombstone(entry):
                 raise _KeyAbsentError
-            return pack_entry(NO_VERSION, end=ttl_ms, flags=0, value=value_of(entry))
+            return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
         try:
             await self._change(
@@ -541,11 +681,11 @@ class Bucket(Handle, Generic[T]):
         )
         repeated = None if version is None else _validate_version(version, least=1)
         if condition is not None and version is not None:
-            raise TypeError("version excludes if_absent and if_version; give one of them")
+            raise TypeError("version can't be combined with if_absent or if_version; pass only one")
         if condition is not None and consistency == "one":
             raise TypeError(
-                "consistency='one' excludes if_absent and if_version, which need a quorum; "
-                "leave it out"
+                "consistency='one' can't be combined with if_absent or if_version, because "
+                "conditional writes need a quorum; omit consistency"
             )
         return await self._write(
             data,
@@ -557,16 +697,16 @@ class Bucket(Handle, Generic[T]):
             wait=wait,
         )
 
-    # Subclasses read and write the entries. A lifetime in an entry is the time that remains.
+    # Storage hooks for subclasses. Entries are in wire format, so they carry their remaining TTL.
 
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
-        """Return an entry, which may be a tombstone, or None."""
+        """Return a key's entry, which may be a tombstone, or None."""
         return (await self._read_all([key], consistency_one, wait))[0]
 
     async def _read_all(
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
-        """Return the entries of many keys, in order."""
+        """Return the entries of several keys, in order."""
         raise NotImplementedError
 
     async def _write(
@@ -580,13 +720,13 @@ class Bucket(Handle, Generic[T]):
         consistency_one: bool,
         wait: float,
     ) -> Version:
-        """Write an encoded value with its time to live [ms], or delete it; return its version."""
+        """Write an encoded value, or delete the key if `value` is None. Return the new version."""
         raise NotImplementedError
 
     async def _write_all(
         self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
-        """Write many (key, encoded value); return the version or the error of each, in order."""
+        """Write (key, encoded value) pairs, and return a version or an error for each, in order."""
         raise NotImplementedError
 
     async def _change(
@@ -596,18 +736,18 @@ class Bucket(Handle, Generic[T]):
         wait: float,
         run: Executor,
     ) -> None:
-        """Replace an entry by `change(entry)` atomically."""
+        """Atomically replace an entry with `change(entry)`."""
         raise NotImplementedError
 
     async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
-        """Return the next keys after `after` that begin with `prefix`."""
+        """Return the next page of keys that start with `prefix` and sort after `after`."""
         raise NotImplementedError
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
-        """Wait until the entry of a key is newer than the known one, or for some seconds.
+        """Wait until a key may have changed, and return the newest known header for it.
 
         Args:
-            known: The head of an entry. The newest known one is returned.
+            known: The header of the entry that was read last.
         """
         raise NotImplementedError
 
@@ -624,7 +764,7 @@ class Bucket(Handle, Generic[T]):
             return self._timeout
         require_seconds("timeout", timeout)
         if not 0.0 < timeout < inf:
-            raise ValueError(f"timeout must be positive and finite, found {timeout!r}")
+            raise ValueError(f"timeout must be positive and finite, got {timeout!r}")
         return min(timeout, TIMEOUT_MAX)
 
     def __repr__(self) -> str:
@@ -634,7 +774,7 @@ class Bucket(Handle, Generic[T]):
 def batches(
     values: Sequence[tuple[bytes, bytes]], size_max: int
 ) -> Iterator[tuple[Sequence[tuple[bytes, bytes]], int]]:
-    """Split keys and values into batches that are written together; yield each with its size."""
+    """Split (key, value) pairs into write batches, and yield each with its size in bytes."""
     start = size = 0
     for end, (key, value) in enumerate(values, 1):
         size += len(key) + len(value)
@@ -655,18 +795,18 @@ def _encode_key(key: str | bytes) -> bytes:
         data = key
     else:
         raise TypeError(
-            f"a key must be str or bytes, found {type(key).__name__} {key!r}; convert it with str()"
+            f"a key must be str or bytes, got {type(key).__name__} {key!r}; convert it with str()"
         )
     if not 0 < len(data) <= limits.KV_KEY_MAX:
-        raise LimitError(
-            f"a key of the store has 1 to {limits.KV_KEY_MAX} bytes, found {len(data)}"
-        )
+        raise LimitError(f"a key must be 1 to {limits.KV_KEY_MAX} bytes long, got {len(data)}")
     return data
 
 
 def _condition(if_absent: bool, if_version: Version | int | None) -> Version | None:
     if if_absent and if_version:
-        raise TypeError(f"if_absent excludes if_version={if_version!r}; give one of them")
+        raise TypeError(
+            f"if_absent can't be combined with if_version={if_version!r}; pass only one"
+        )
     if if_absent:
         return Version(0)
     return None if if_version is None else _validate_version(if_version, least=0)
@@ -674,10 +814,10 @@ def _condition(if_absent: bool, if_version: Version | int | None) -> Version | N
 
 def _validate_version(version: int, *, least: int) -> Version:
     if not isinstance(version, int):
-        raise TypeError(f"a version must be an int, found {type(version).__name__} {version!r}")
+        raise TypeError(f"a version must be an int, got {type(version).__name__} {version!r}")
     if not least <= version < VERSION_LIMIT:
         raise ValueError(
-            f"{version!r} is not a version; use one returned by put or read, or given in an error"
+            f"{version!r} is not a valid version; use one from put(), read() or an error's facts"
         )
     return Version(version)
 
@@ -687,13 +827,13 @@ def _validate_ttl(ttl: float | None) -> float | None:
         return None
     require_seconds("ttl", ttl)
     if not ttl > 0.0:
-        raise ValueError(f"ttl must be positive, found {ttl!r}; use delete to remove a value now")
+        raise ValueError(f"ttl must be positive, got {ttl!r}; use delete() to remove a key")
     return ttl
 
 
 def _validate_consistency(consistency: str) -> ConsistencyLevel:
     if consistency not in CONSISTENCY_LEVELS:
         raise ValueError(
-            f"consistency must be one of {', '.join(CONSISTENCY_LEVELS)}, found {consistency!r}"
+            f"consistency must be one of {', '.join(CONSISTENCY_LEVELS)}, got {consistency!r}"
         )
     return "one" if consistency == "one" else "quorum"

@@ -1,16 +1,16 @@
-"""The store's side of `microos.cached`: one caller in the cluster at a time loads a missing value.
+"""The storage side of `microos.cached`, with cluster-wide protection against cache stampedes.
 
     (nothing) ── find ──▶ claim ── store ──▶ value
         ▲                   │                  │
         └───────────────────┴──────────────────┘ expiry, invalidation, release of the claim
 
-Every transition is a conditional write. A loader can store its value only while its own claim is
-still there, so a load that began before an invalidation never fills the cache. Other callers watch
-the key until the claim is gone. A claim has a TTL, so a loader that dies delays the others but
-never blocks them.
+Only the caller that holds a key's claim loads the missing value, and the others watch the key until
+the claim disappears. Every transition is a conditional write. A loader can store its value only
+while its own claim is still in place, so a load that started before an invalidation never fills the
+cache. Claims have a TTL, so a loader that dies delays the others but can't block them.
 
-A load that fails leaves a marker in place of its claim. The callers that waited for it share that
-marker as their claim and load concurrently, because otherwise each would wait for all the failures
+A failed load replaces its claim with a marker. The callers that were waiting share that marker as
+their claim and load concurrently, because otherwise each would have to wait for all the failures
 ahead of it. A new caller replaces the marker with a claim of its own.
 
 | content | meaning |
@@ -19,7 +19,7 @@ ahead of it. A new caller replaces the marker with a claim of its own.
 | `!` and 8 random bytes | a claim; the bytes identify it after a write with an unknown outcome |
 | `?` | the marker of a failed load |
 
-Source: the leases of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
+Source: the leases in Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ CLEAR_CONCURRENCY = 32
 
 
 class ResultCache(msgspec.Struct, eq=False):
-    """The encoded results of one function. Its methods run in the node's thread.
+    """The cached, encoded results of one function. Its methods run in the node's thread.
 
     Args:
-        name: The function's name, for the log.
-        values: A bucket that may evict values.
-        claims: The same bucket without eviction.
+        name: The function's name, for log messages.
+        values: A bucket with eviction enabled.
+        claims: The same bucket with eviction disabled.
         ttl: Seconds until a value expires.
-        timeout: Seconds until a claim expires, and that a caller waits for others in total.
+        timeout: Seconds until a claim expires, and the total time a caller waits for other loaders.
     """
 
     kernel: Kernel
@@ -67,14 +67,14 @@ class ResultCache(msgspec.Struct, eq=False):
     _reported: set[type] = set()
 
     def report_unstored(self, error: Exception) -> None:
-        """Log that a result could not be stored, once for each class of error."""
+        """Log a failure to store a result, once per exception class."""
         if type(error) not in self._reported:
             self._reported.add(type(error))
             _logger.warning("a result of %s was not cached: %s", self.name, error)
 
     async def invalidate(self, key: bytes) -> None:
-        """Remove the value of a key, or the claim of a load in progress."""
-        # After one conflict, the claim may have become its value. After two, both are gone.
+        """Remove a key's value, or the claim of a load in progress."""
+        # One conflict may mean that the claim became a value. After two, both have been replaced.
         for _ in range(2):
             item = await self.values.read(key)
             if item is None:
@@ -109,9 +109,9 @@ class ResultCache(msgspec.Struct, eq=False):
 
 
 class CacheLookup:
-    """One caller's use of one key. Call `close` at the end, however the call ends.
+    """One caller's use of one cache key. Always call `close` afterward, however the call ends.
 
-    Any thread may create it. Its methods run in the node's thread.
+    It can be created in any thread, but its methods run in the node's thread.
     """
 
     def __init__(self, cache: ResultCache, key: bytes) -> None:
@@ -122,18 +122,19 @@ class CacheLookup:
         self._claim: Version | None = None
         self._marker: Version | None = None
         self._deadline: float | None = None
-        """When this caller stops waiting for others. None if it hasn't waited yet."""
+        """When this caller stops waiting for other loaders, or None if it hasn't waited yet."""
         self._is_closed = False
         self.has_failed = False
-        """Whether the load ended with an exception, or its result could not be stored."""
+        """Whether the load raised an exception, or its result couldn't be stored."""
         self.is_settled = False
-        """Whether there is no claim and none can follow, so that `close` has nothing to do."""
+        """Whether no claim is held or pending, which makes `close` unnecessary."""
 
     async def find(self) -> bytes | None:
-        """Return the value, or None if the caller must load it. Wait while another caller does.
+        """Return the cached value, or None if the caller must load it.
 
-        Call it again if the value can't be decoded; that value then counts as missing. If the store
-        fails or the wait times out, this returns None without a claim.
+        If another caller is loading the value, wait for it. Call this again if the value can't be
+        decoded, and it will be treated as a miss. If the store fails or the wait times out, this
+        returns None without holding a claim.
         """
         self.is_settled = False
         with suppress(MicroosError):
@@ -157,7 +158,7 @@ class CacheLookup:
         return None
 
     async def store(self, data: bytes) -> None:
-        """Replace the claim by a value, unless it has expired or was invalidated."""
+        """Replace the claim with a value, unless the claim has expired or been invalidated."""
         cache, claim = self._cache, self._claim or self._marker
         if claim is None:
             return
@@ -178,7 +179,7 @@ class CacheLookup:
             self._cache.kernel.tasks.spawn(partial(self._release, claim))
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
-        """Wait until a claim is gone. Return False if this caller has waited long enough."""
+        """Wait for a claim to disappear. Return False if this caller has waited long enough."""
         if self._deadline is None:
             self._deadline = self._clock.now() + self._cache.timeout
         with self._clock.timeout_at(self._deadline):
@@ -206,10 +207,11 @@ class CacheLookup:
         return await cache.claims.put(self._key, token, if_version=replaced, ttl=cache.timeout)
 
     async def _release(self, claim: Version | None, token: bytes = b"", replaced: int = 0) -> None:
-        """Give up a claim. Retry while the store fails, until the claim expires by itself.
+        """Release a claim, retrying on store errors until it would expire anyway.
 
         Args:
-            claim: None if it is unknown whether `token` was written over the version `replaced`.
+            claim: The claim's version, or None if it isn't known whether `token` was written over
+                the version `replaced`.
         """
         end = self._clock.now() + self._cache.timeout
         while self._clock.now() < end:
@@ -228,10 +230,10 @@ class CacheLookup:
                 await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)
 
     async def _find_claim(self, token: bytes, replaced: Version) -> Version:
-        """Return the version of a claim. Write it again, so that no earlier write is pending.
+        """Return a claim's version, writing it again to ensure that no earlier write is pending.
 
         Raises:
-            ConflictError: The key holds something else.
+            ConflictError: If the key holds something else.
         """
         try:
             return await self._put_claim(token, replaced)

@@ -1,18 +1,17 @@
-"""Connect the store's core to the node: requests over calls, time, members, the ring.
+"""Drives the store core on a node, connecting it to RPC, the clock, membership and the ring.
 
     bucket ─▶ StoreCore ─▶ kernel.calls.post ─▶ ... ─▶ kernel.calls.serve_inline ─▶ StoreCore.serve
       ▲                 │ done
       └── rescheduled ──┘
 
-All requests that operations send to one node in one turn of the loop travel as one call, `RingRequestBatch`.
-So under load tens of requests share the cost of a call. A single request is sent at once.
+Requests that operations send to the same node in one event loop iteration travel in a single
+`RingRequestBatch`, so under load dozens of requests share the cost of one call. A lone request is
+sent immediately. Incoming requests are bounded and never block, so the task that reads the link
+serves them inline. Only conditional writes and change polls have deferred responses.
 
-Requests of other nodes are answered by the task that reads their link, because they are bounded
-and never wait. Only conditional writes and polls for changes are answered later.
+Each class of request has its own endpoint, and therefore its own concurrency budget (`ENDPOINTS`).
 
-Each kind of request has an endpoint, and thus a call budget, of its own (`ENDPOINTS`).
-
-The simulator's fast layer runs this driver on its event heap (`tests/sim/store_driver.py`).
+The simulator's `cores` layer runs this driver on its event heap (`tests/sim/store_driver.py`).
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ from microos.settings import KvSettings
 ENDPOINT = "microos.kv"
 
 ENDPOINTS: dict[type, str] = {
-    # A relayed write waits for requests to replicas, so the two must not compete for slots.
+    # A relayed write waits on replica requests, so sharing a budget with them could deadlock.
     CoordinateRequest: "microos.kv.relay",
     ForwardToCoordinator: "microos.kv.forward",
     **dict.fromkeys((WatchKeysRequest, PollKeysRequest), "microos.kv.watch"),
@@ -98,23 +97,23 @@ ENDPOINTS: dict[type, str] = {
         "microos.kv.repair",
     ),
 }
-"""The requests that don't go to `ENDPOINT`."""
+"""The endpoints for request types that don't use `ENDPOINT`."""
 
 REPORT_INTERVAL_MIN = 0.25
-"""Least time between two reports to the leader [s]."""
+"""Minimum seconds between two reports to the leader."""
 
 REPORT_REPEAT_INTERVAL = 1.0
-"""Time after which a report is repeated while slots are joint: the leader may be new [s]."""
+"""Seconds after which a report on joint slots is repeated, in case the leader has changed."""
 
 PROGRESS_INTERVAL = 1.0
-"""Least seconds between two announcements of how far this node has filled its replicas."""
+"""Minimum seconds between two announcements of this node's progress in filling its replicas."""
 
 
 class StoreDriver:
-    """The store of one node.
+    """Runs one node's `StoreCore`.
 
     Args:
-        participates: Whether this node is to own keys.
+        participates: Whether this node should own keys.
     """
 
     def __init__(self, kernel: Kernel, settings: KvSettings, *, participates: bool) -> None:
@@ -125,25 +124,25 @@ class StoreDriver:
         self._core: StoreCore | None = None
         self._has_stopped = False
         self._waiting: dict[int, trio.lowlevel.Task | None] = {}
-        """By operation: the task that waits for it; None while that is not parked yet."""
+        """The task waiting for each operation, or None if that task hasn't parked yet."""
         self._results: dict[int, object] = {}
-        """Of completed operations, until their tasks run."""
+        """The results of completed operations whose tasks haven't resumed yet."""
         self._later: dict[int, DeferredResponder] = {}
         self._handle = 0
         self._pumping = False
         self._reported: tuple[int, int] = (0, 0)
-        """Ring revision and number of whole copies in the last report to the leader."""
+        """The ring revision and the number of in-sync replicas last reported to the leader."""
         self._reported_at = -inf
         self._report_at = inf
         self._in_sync_epoch = 0
-        """The newest ring epoch in which all copies here were whole, as announced to all."""
+        """The latest ring epoch in which this node has advertised that it is fully in sync."""
         self._has_draining_owner = False
         self._progress = (0, False)
         """The fill progress as last announced."""
         self._progress_due = -inf
         self._moved = trio.Event()
         self._operations_started = trio.Event()
-        """Operations have begun whose requests are still to be sent."""
+        """Set when new operations have requests waiting to be sent."""
         self._alarm = Alarm(self._clock, self._deadline, self._wake)
         runtime = kernel.runtime
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
@@ -151,7 +150,7 @@ class StoreDriver:
         )
         self._capacity = WeightedSemaphore("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
         self._backlog: dict[NodeId, int] = {}
-        """By node: bytes of the requests that it has not responded to yet."""
+        """Bytes of outstanding requests to each node."""
         self._watches = KeyWatches(self._clock, lambda: self.core, self._post)
         for endpoint in dict.fromkeys((ENDPOINT, *ENDPOINTS.values())):
             kernel.calls.serve_inline(endpoint, self._request)
@@ -164,13 +163,13 @@ class StoreDriver:
         self.durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_kv_duration_seconds",
-            "Duration of reads and writes of the store.",
+            "Duration of key-value store operations.",
         )
         kernel.machines.on_cluster_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)
 
-    # Life.
+    # Lifecycle.
 
     async def _run(self) -> None:
         if self._core is None:
@@ -184,14 +183,14 @@ class StoreDriver:
             self._watches.close()
 
     def _reset(self) -> None:
-        """Forget the ring of a cluster that is gone, and fail the operations on it."""
+        """Discard the ring of a cluster that has been replaced, and fail its running operations."""
         if self._core is None:
             return
         for number in list(self._waiting):
             self._finish(
                 number,
                 UncertainError(
-                    "another cluster has replaced the one that this was sent to; try again",
+                    "the cluster was replaced while the operation was in flight; try again",
                     reason="connection_lost",
                 ),
             )
@@ -212,15 +211,15 @@ class StoreDriver:
         self._ring_changed()
 
     async def wait_ready(self) -> None:
-        """Wait until `is_ready`; without a bound."""
+        """Wait, without a timeout, until `is_ready` is true."""
         while not self.is_ready:
             if self._moved.is_set():
-                self._moved = trio.Event()  # One event for all waiting tasks.
+                self._moved = trio.Event()  # All waiting tasks share one event.
             await self._moved.wait()
 
     @property
     def is_ready(self) -> bool:
-        """Whether this process is in the ring, and no slot of the ring lacks a copy.
+        """Whether this process is in the ring and every slot is fully replicated.
 
         Unlike the node's readiness (`_handover.py`), this describes the whole ring and doesn't
         latch. A node that owns no keys only waits for the ring to exist.
@@ -241,7 +240,7 @@ class StoreDriver:
             self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
             self._kernel.members.adverts.set_fill_progress(*progress)
 
-    # Members and the ring.
+    # Membership and ring changes.
 
     def _members_changed(self) -> None:
         core = self._core
@@ -269,23 +268,25 @@ class StoreDriver:
     async def run(
         self, name: str, begin: Callable[[StoreCore, float], int], deadline: float, size: int = 0
     ) -> object:
-        """Run one operation of the core; return its result.
+        """Run one core operation and return its result.
 
         Args:
-            name: Of its span.
-            begin: Begins it, given the core and the time; returns its number.
-            deadline: Until when it waits if too many operations are in flight.
-            size: Bytes that it writes.
+            name: The name of the operation's span.
+            begin: Starts the operation, given the core and the current time, and returns its
+                number.
+            deadline: How long to queue if too many operations are in flight.
+            size: The number of bytes that the operation writes.
 
         Raises:
-            MicroosError: The operation has failed.
+            MicroosError: If the operation fails.
         """
         waiting, units = self._waiting, 1 + size // limits.KV_OPERATION_BYTES
         with self._kernel.telemetry.recorder.span("store", name, durations=self.durations):
             await self._capacity.acquire(deadline, units)
             try:
                 core = self._running_core()
-                # Hot path: the task is parked and rescheduled, without an event or a channel.
+                # Park and reschedule the task directly, which is cheaper than an event or a
+                # channel.
                 number = begin(core, self._clock.now())
                 waiting[number] = None
                 if len(waiting) < BATCH_THRESHOLD or core.has_results:
@@ -306,7 +307,7 @@ class StoreDriver:
 
     def _running_core(self) -> StoreCore:
         if self._has_stopped:
-            # The core would still store the value, and acknowledge a write that nobody can read.
+            # The core would still store the value, acknowledging a write that nobody can read.
             raise NoQuorumError(
                 "the node has stopped; use the store inside `async with microos.open(...)`",
                 reason="stopped",
@@ -320,10 +321,10 @@ class StoreDriver:
         deadline: float,
         size: int = 0,
     ) -> list[object]:
-        """Begin operations in the same turn, so that they share requests. Arguments as for `run`.
+        """Like `run`, but start several operations together so that their requests are batched.
 
         Returns:
-            The result or the MicroosError of each, in order.
+            Each operation's result or `MicroosError`, in order.
         """
         waiting, units = self._waiting, len(begin) + size // limits.KV_OPERATION_BYTES
         begun: list[int | MicroosError] = []
@@ -357,7 +358,7 @@ class StoreDriver:
                         self._results.pop(each, None)
 
     async def _park(self, core: StoreCore, number: int) -> None:
-        """Wait for the end of an operation."""
+        """Suspend the current task until an operation completes."""
         waiting = self._waiting
 
         def abort(_: object) -> trio.lowlevel.Abort:
@@ -370,11 +371,11 @@ class StoreDriver:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
-        """Wait until an owner has a newer entry of a key; return the head of the newest known one.
+        """Wait until an owner has a newer entry for a key, and return the newest known header.
 
         Args:
-            known: The head of the newest entry known so far. It is returned if the key must be read
-                again for another reason, such as new access rules.
+            known: The header of the newest entry seen so far. It is returned unchanged if the key
+                must be reread for another reason, such as a policy change.
         """
         self._running_core()
         with self._kernel.access_control.until_rules_change():
@@ -385,15 +386,15 @@ class StoreDriver:
         await self._clock.sleep_until(self._clock.now() + seconds)
 
     def _request(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
-        """Answer a request of another node.
+        """Serve a request from another node.
 
         Raises:
-            RemoteProtocolError: The body is not a request.
+            RemoteProtocolError: If the body is not a valid request.
         """
         core = self._core
         request = decode_request(body)
         if core is None:
-            raise RemoteProtocolError("expected a node that has started, found one that has not")
+            raise RemoteProtocolError("received a store request before the node had started")
         if isinstance(request, RingRequestBatch):
             responses = self._serve_batch(core, request, sender)
             if core.has_effects:
@@ -410,7 +411,7 @@ class StoreDriver:
     def _serve_batch(
         self, core: StoreCore, many: RingRequestBatch, sender: NodeId
     ) -> RingResponseBatch:
-        """Answer in order, as many as fit a page; the sender repeats the others one by one."""
+        """Serve as many requests as fit in one response page. The sender retries the rest."""
         now, size = self._clock.now(), 0
         responses: list[ReplicaResponse] = []
         for request in many.requests:
@@ -422,23 +423,23 @@ class StoreDriver:
             responses.append(response)
         return RingResponseBatch(tuple(responses))
 
-    # Turns of the core.
+    # Running the core.
 
     def _pump(self, core: StoreCore) -> None:
-        """Carry out the core's effects until there are none."""
+        """Perform the core's effects until none are left."""
         if self._pumping:
             return
         self._pumping = True
         try:
             while core.has_effects:
                 effects = core.take()
-                # First, and unable to raise: nothing else would wake these tasks.
+                # Do this first, and outside the `try`, because nothing else would wake these tasks.
                 for number, result in effects.done:
                     self._finish(number, result)
                 try:
                     self._perform(core, effects)
                 except Exception as error:
-                    # A node whose answer was not sent gives up at its deadline.
+                    # A peer whose response was lost will time out.
                     self._kernel.telemetry.internal_error("kv", error)
         finally:
             self._pumping = False
@@ -455,7 +456,7 @@ class StoreDriver:
         self._alarm.moved()
 
     def _finish(self, number: int, result: object) -> None:
-        """Let the task that waits for an operation continue."""
+        """Resume the task that is waiting for an operation."""
         if number in self._waiting:
             self._results[number] = result
             task = self._waiting.pop(number)
@@ -463,13 +464,13 @@ class StoreDriver:
                 trio.lowlevel.reschedule(task)
 
     def _perform(self, core: StoreCore, effects: StoreEffects) -> None:
-        """Send requests and answers."""
+        """Send the core's requests and responses."""
         self._send_all(core, effects.requests)
         for handle, response in effects.responses:
             self._later.pop(handle)(encode(response))
 
     async def _flush_new_operations(self) -> None:
-        """Send the requests of all operations that began in this turn of the loop."""
+        """Send the requests of all operations started in this event loop iteration."""
         while True:
             await self._operations_started.wait()
             self._operations_started = trio.Event()
@@ -497,7 +498,7 @@ class StoreDriver:
                 receive(RingResponseReceived(send.token, response), now)
             for send in sends[len(responses) :]:
                 if responses:
-                    self._send(core, send)  # Its answer did not fit into the page.
+                    self._send(core, send)  # Its response didn't fit in the page.
                 else:
                     may_have_arrived = not isinstance(outcome, UnavailableError)
                     receive(RingRequestFailed(send.token, may_have_arrived), now)
@@ -535,7 +536,9 @@ class StoreDriver:
         deadline: float,
         done: Callable[[Outcome], None],
     ) -> None:
-        """Send a request. An exception counts as silence: background work has no other deadline."""
+        """Send a request. `done` is called even if sending raises, or background work would
+        hang.
+        """
         backlog, size = self._backlog, 0
 
         def ended(outcome: Outcome) -> None:
@@ -556,7 +559,7 @@ class StoreDriver:
             self._kernel.calls.post(node_id, endpoint, body, deadline, ended)
         except Exception as error:
             self._kernel.telemetry.internal_error("kv", error)
-            ended(UncertainError("sending failed, so the request may have left"))
+            ended(UncertainError("sending failed, but the request may have been transmitted"))
 
     def _deadline(self) -> float:
         return min(self._core.deadline, self._report_at) if self._core is not None else inf
@@ -570,7 +573,7 @@ class StoreDriver:
             self._pump(core)
 
     def _report(self, core: StoreCore, now: float) -> None:
-        """Tell the leader which copies are whole; repeat it while any are reported."""
+        """Report in-sync replicas to the leader, and schedule a repeat if there were any."""
         revision, ready = core.report()
         self._reported = (revision, len(ready))
         self._reported_at = now
@@ -582,15 +585,14 @@ class StoreDriver:
 
     @property
     def core(self) -> StoreCore:
-        """The core. A node that owns no keys starts it here.
+        """The store core, which a node that owns no keys starts on first use.
 
         Raises:
-            NoQuorumError: The node has not started yet.
+            NoQuorumError: If the node hasn't started yet.
         """
         if self._core is None:
             if self._participates or not self._kernel.tasks.has_started:
                 raise NoQuorumError("the node has not started yet", reason="replicas")
-            # A node that owns no keys needs the core only once it uses the store.
             self._start()
             self._kernel.tasks.spawn(self._run)
         assert self._core is not None
@@ -598,9 +600,10 @@ class StoreDriver:
 
     @property
     def under_replicated(self) -> int:
-        """How many slots of the whole ring may lack a copy; all until this process is in the ring.
+        """The number of slots that may lack a replica, or all of them until this node has joined.
 
-        The ring may be whole without it and yet have a single copy of each key.
+        Without this node, the ring could be fully in sync and still hold only one replica of each
+        key.
         """
         core = self.core
         if self._participates and all(member.owner != core.me for member in core.ring.members):
@@ -616,7 +619,7 @@ def _size_of(request: RingRequest) -> int:
 
 
 def _batch_responses(outcome: Outcome, count: int) -> tuple[ReplicaResponse, ...]:
-    """Return the answers to the first of `count` requests; none if they did not arrive."""
+    """Return the responses to the leading requests of a batch, or none if the call failed."""
     if isinstance(outcome, MicroosError):
         return ()
     try:

@@ -1,4 +1,4 @@
-"""Connects the state machines of durable buckets (`_durable_machine.py`) to a node.
+"""Connects the durable bucket state machines (`_durable_machine.py`) to a node.
 
     write   ─▶ command on the Raft log, applied exactly once
     read    ─▶ query, on this node or on a member (`_cluster/consensus/queries.py`)
@@ -6,8 +6,9 @@
     watch   ◀─ one long poll per node, which reports the hashes of the changed keys
     leader  ─▶ `DurableTick` when a key is due to expire, or when its quota differs
 
-The version condition alone makes an update atomic. Turns only prevent conflicts, in which the
-nodes closest to the leader would starve the others. So a turn may be lost or overrun at any time.
+The version condition alone makes an update atomic. Turns exist only to avoid contention, under
+which the nodes closest to the leader would starve the others, so it is always safe to lose or
+overrun one.
 """
 
 from collections import deque
@@ -47,23 +48,24 @@ from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
 
 TICK_INTERVAL_MAX = 5.0
-"""Most seconds between two commands while any key has a TTL. A new leader continues from the log
-time of the last entry, so this bounds how much an election extends a TTL."""
+"""Maximum seconds between two commands while any key has a TTL. A new leader resumes from the log
+time of the last entry, so this bounds how much an election can extend a TTL.
+"""
 
 TICK_INTERVAL_MIN = 0.02
-"""Fewest seconds between two ticks."""
+"""Minimum seconds between two ticks."""
 
 TURN_WAIT = 1.0
 """Seconds after which an update stops waiting for its turn and risks a conflict."""
 
 POLL_WAIT = 5.0
-"""Seconds after which a poll for changes returns without any."""
+"""Seconds after which a poll returns even if nothing has changed."""
 
 POLL_DELAY = 0.005
-"""Seconds between two polls, in which further changes accumulate."""
+"""Seconds between two polls, which lets further changes accumulate."""
 
 RETRY_DELAY = 0.1
-"""Seconds before a failed tick or poll is repeated, and between checks of the voters."""
+"""Seconds before retrying a failed tick or poll, and between checks of the voters."""
 
 _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -86,20 +88,29 @@ class GetDurableUsage(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
-    """The durable buckets of the whole cluster."""
+    """Cluster-wide usage of durable buckets, as returned by `Kv.durable_usage`.
+
+    Example:
+        >>> usage = await node.kv.durable_usage()
+        >>> usage.keys, usage.size, usage.quota // 2**20
+        (0, 0, 64)
+    """
 
     keys: int = 0
+    """The number of keys in all durable buckets."""
     size: int = 0
-    """Bytes that count against the quota."""
+    """The number of bytes that count against the quota."""
     quota: int = 0
+    """The quota in bytes, from the leader's `kv.durable_quota` setting."""
     buckets: tuple[str, ...] = ()
-    """The buckets that have keys."""
+    """The names of the durable buckets that have keys."""
     requires_data_dir: bool = True
+    """Whether the responding member has the `kv.require_data_dir` setting enabled."""
 
 
 class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
     entries: Sequence[Entry | None] = ()
-    """For `DurableGet`: the entries of as many of the first names as fit into one response."""
+    """For `DurableGet`, the entries for as many leading names as fit in one response."""
     names: Sequence[Name] = ()
     usage: DurableUsage = DurableUsage()
 
@@ -107,7 +118,7 @@ class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
 class DurableKeyChanges(msgspec.Struct, frozen=True, array_like=True):
     revision: _Revision
     hashes: list[int] | None
-    """The hashes of their names. None if any key may have changed."""
+    """Hashes of the changed keys' names, or None if any key may have changed."""
 
 
 DurableReadRequest = DurableGet | DurableScan | EndUpdateTurn | GetDurableUsage
@@ -120,7 +131,7 @@ _decode_changes: Decoder[DurableKeyChanges] = Decoder(DurableKeyChanges)
 
 
 class DurableStore:
-    """The durable buckets, as one node uses them and serves them to others."""
+    """A node's access to durable buckets, both for its own use and on behalf of other nodes."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -132,12 +143,12 @@ class DurableStore:
         """When the machine's clock last advanced."""
         self._applied = trio.Event()
         self._recent: deque[tuple[int, int]] = deque()
-        """The revision and the hash of the name of each change after `_recent_after`."""
+        """The revision and name hash of each change since `_recent_after`."""
         self._recent_after = 0
         self._restores = 0
         self._turns = _UpdateTurns(self._clock)
         self._watchers: dict[int, dict[trio.Event, None]] = {}
-        """By the hash of a name."""
+        """Keyed by name hash."""
         self._is_polling = False
         self._reads = MemberQuery(
             kernel, "microos.kv.durable", _decode_request, _decode_response, self._read
@@ -168,7 +179,7 @@ class DurableStore:
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
 
     def _keys_at_risk(self) -> HandoverBacklog | None:
-        """Return the keys if they disappear with the last nodes, which have no data directory."""
+        """Return the keys that will be lost because the last nodes have no data directory."""
         kernel, count = self._kernel, len(self.machine)
         if (
             not (count and kernel.log.is_local)
@@ -178,7 +189,7 @@ class DurableStore:
             return None
         return HandoverBacklog(remaining=count, description=f"{count} keys", has_recipient=False)
 
-    # What buckets use. All deadlines are in seconds on the node's clock.
+    # The interface for buckets. Deadlines are in seconds on the node's clock.
 
     async def get(self, names: Sequence[bytes], wait: float) -> list[bytes | None]:
         """Return the entries of keys, waiting up to `wait` seconds for each response."""
@@ -196,19 +207,19 @@ class DurableStore:
         return (await self._reads.ask(GetDurableUsage(), deadline)).usage
 
     async def begin_update(self, name: bytes, deadline: float) -> bytes | None:
-        """Return the entry of a key once earlier updates of it have ended."""
+        """Wait for earlier updates of a key to finish, and return its entry."""
         return await self._updates.ask(name, deadline, prefer=self._kernel.log.leader)
 
     async def end_update(self, name: bytes) -> None:
-        """Let the next update of a key begin, although this one has written nothing."""
-        with suppress(MicroosError):  # The turn also ends by itself.
+        """End an update that wrote nothing, so that the next one can start."""
+        with suppress(MicroosError):  # The turn also times out by itself.
             deadline = self._clock.now() + UPDATE_HOLD
             await self._reads.ask(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
 
     async def submit(
         self, command: DurableWrite | DurableTick, deadline: float
     ) -> DurableWritten | DurableConflict:
-        """Commit a command, with the errors of `kernel.log.execute`."""
+        """Commit a command. Raises the same errors as `kernel.log.execute`."""
         return await self._kernel.log.execute(
             DurableMachine, command, timeout=deadline - self._clock.now()
         )
@@ -220,18 +231,20 @@ class DurableStore:
         )
 
     async def require_data_dir(self, bucket: str, deadline: float) -> None:
-        """Return once a majority of the voters has a data directory.
+        """Wait until a majority of the voters have a data directory.
 
-        Every commit then reaches a disk that takes part in every later election.
+        From then on, every commit reaches at least one disk that takes part in every later
+        election.
 
         Raises:
-            RejectedError: No member has a data directory.
-            UnavailableError: The votes have not moved to such members by the deadline.
+            RejectedError: If no member has a data directory.
+            UnavailableError: If such members haven't become voters by the deadline.
         """
         kernel = self._kernel
         await kernel.log.wait_joined(deadline)
         while self._settings.require_data_dir and (lacking := kernel.log.volatile_majority()):
-            # The members decide, so that an application's client also works with a test fixture.
+            # The members' setting decides, so that an unmodified client works against a test
+            # fixture.
             if not (await self.usage(deadline)).requires_data_dir:
                 return
             problem = (
@@ -247,13 +260,13 @@ class DurableStore:
                 )
             if self._clock.now() + 2 * RETRY_DELAY >= deadline:
                 raise UnavailableError(
-                    f"{problem}; try again once the members that have one have taken over the votes"
+                    f"{problem}; try again once members with a data directory have become voters"
                 )
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     @contextmanager
     def watching(self, name: bytes) -> Iterator[trio.Event]:
-        """Yield an event that is set when a key may have changed since the block began."""
+        """Yield an event that is set once the key may have changed."""
         changed, key = trio.Event(), xxh3(name)
         self._watchers.setdefault(key, {})[changed] = None
         try:
@@ -266,7 +279,7 @@ class DurableStore:
                 del self._watchers[key]
 
     async def _poll(self) -> None:
-        """Wake the watchers of changed keys, for as long as there are any watchers."""
+        """Wake the watchers of changed keys, until no watchers remain."""
         revision = 0
         try:
             while self._watchers:
@@ -280,14 +293,14 @@ class DurableStore:
                 await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
             self._is_polling = False
-            self._wake_watchers(None)  # If the node has stopped, their next read reports that.
+            self._wake_watchers(None)  # If the node has stopped, their next read will say so.
 
     def _wake_watchers(self, hashes: list[int] | None) -> None:
         for key in self._watchers if hashes is None else hashes:
             for changed in self._watchers.get(key, ()):
                 changed.set()
 
-    # What nodes with a log do.
+    # The serving side, on nodes that hold the Raft log.
 
     def _on_event(self, event: object) -> None:
         revision = self.machine.revision
@@ -309,13 +322,13 @@ class DurableStore:
         self._applied = trio.Event()
 
     def _entry(self, name: bytes) -> bytes | None:
-        """Return an entry whose TTL also reflects the time since the last command."""
+        """Return an entry, with its TTL reduced by the time since the last command."""
         entry = self.machine.get(name)
         if entry is None or not expiry_of(entry):
             return entry
         ttl_ms = expiry_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
-        # Only a command expires a key. Otherwise it could reappear on a node with a slower clock.
-        return pack_entry(version_of(entry), end=max(1, ttl_ms), flags=0, value=value_of(entry))
+        # Only a command may expire a key, or it could reappear on a node with a slower clock.
+        return pack_entry(version_of(entry), expiry=max(1, ttl_ms), flags=0, value=value_of(entry))
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
         machine = self.machine
@@ -342,7 +355,7 @@ class DurableStore:
     async def _read_in_turn(self, name: bytes) -> bytes | None:
         restores = self._restores
         await self._turns.take(name)
-        if self._restores != restores:  # An observer's machine is empty, for example.
+        if self._restores != restores:  # The machine may now be empty, as it is on an observer.
             raise UnavailableError("the member's state was replaced while the update waited")
         return self._entry(name)
 
@@ -362,7 +375,7 @@ class DurableStore:
         return DurableKeyChanges(revision, hashes)
 
     async def _tick(self) -> None:
-        """While this node leads, let keys expire and keep its quota in the log."""
+        """While this node is the leader, drive key expiry and replicate its quota setting."""
         while True:
             if self._clock.now() < (due := self._next_tick()):
                 with self._clock.timeout_at(due):
@@ -393,22 +406,22 @@ class DurableStore:
         if self._kernel.log.is_local and not self._kernel.settings.client:
             for name, help, value in (
                 ("keys", "Keys in durable buckets.", len(machine)),
-                ("bytes", "Bytes that durable buckets use of their quota.", machine.size),
-                ("quota_bytes", "Quota of all durable buckets together.", machine.quota),
+                ("bytes", "Bytes of the durable quota in use.", machine.size),
+                ("quota_bytes", "Combined quota for all durable buckets.", machine.quota),
             ):
                 yield Family(f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)])
 
 
 class _UpdateTurns:
-    """Lets the updates of each key proceed one at a time, in the order of their arrival."""
+    """Runs the updates of each key one at a time, in arrival order."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._queues: dict[bytes, deque[trio.Event]] = {}
-        """By name. The first event of each queue is set, and belongs to the current turn."""
+        """A queue for each name, whose first event is set and represents the current turn."""
 
     async def take(self, name: bytes) -> None:
-        """Wait for a turn, which lasts until `end` or for `UPDATE_HOLD` seconds."""
+        """Wait for a turn, which lasts until `end` is called or `UPDATE_HOLD` seconds pass."""
         turn, queue = trio.Event(), self._queues.setdefault(name, deque())
         queue.append(turn)
         if len(queue) == 1:
@@ -422,7 +435,9 @@ class _UpdateTurns:
                 queue.remove(turn)
 
     def end(self, name: bytes, turn: trio.Event | None = None) -> None:
-        """End the current turn of a key; if `turn` is given, only that one."""
+        """End a key's current turn. If `turn` is given, do so only if it is still the current
+        one.
+        """
         queue = self._queues.get(name)
         if queue is not None and turn in (None, queue[0]):
             queue.popleft()

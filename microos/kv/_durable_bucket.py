@@ -1,4 +1,4 @@
-"""A bucket on the replicated log. It passes its operations to the node's `DurableStore`."""
+"""Durable buckets, which delegate their operations to the node's `DurableStore`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class DurableBucket(Bucket[T]):
-    """A bucket whose keys are in the replicated log. It ignores the consistency level."""
+    """A bucket stored in the Raft log. It is always linearizable and ignores `consistency`."""
 
     def __init__(
         self, options: BucketOptions, kernel: Kernel, driver: StoreDriver, store: DurableStore
@@ -58,7 +58,8 @@ class DurableBucket(Bucket[T]):
     async def _begin(self, wait: float, *, writes: bool) -> float:
         """Check that an operation may proceed, and return its deadline.
 
-        The first write reserves the name, so that no node uses it for a bucket in memory any more.
+        The first write reserves the name, so that no node can use it for an in-memory bucket
+        afterward.
         """
         deadline, store = self._clock.now() + wait, self._store
         await self._kernel.log.wait_joined(deadline)
@@ -117,7 +118,7 @@ class DurableBucket(Bucket[T]):
         if version is not None:
             raise RejectedError(
                 f"bucket {self.name!r}: a durable write gets its version when it commits, so it "
-                "can't be repeated with version=; read the key, and write it with if_version"
+                "can't be retried with version=; read the key and write it with if_version"
             )
         required = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
         with self._span("delete" if value is None else "put"):
@@ -159,7 +160,7 @@ class DurableBucket(Bucket[T]):
         return KeyPage(keys, len(keys) < limits.KV_BULK_KEYS)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
-        # The read that follows reports an error, and checks the access rules again.
+        # Errors are left to the read that follows, which also rechecks the authorization policy.
         with (
             self._kernel.access_control.until_rules_change(),
             self._store.watching(self._prefix + key) as changed,
@@ -178,7 +179,7 @@ class DurableBucket(Bucket[T]):
 
 @dataclass(frozen=True)
 class _DurableUpdateTarget:
-    """Adapts one key to `_cluster/combiner.py`. Its state is the key's entry."""
+    """Adapts one key to `_cluster/combiner.py`, using the key's entry as the state."""
 
     store: DurableStore
     name: bytes

@@ -1,18 +1,18 @@
-"""State machines 8 and 9: the keys of all durable buckets, and the names of these buckets.
+"""State machines 8 and 9, which hold the keys and the names of all durable buckets.
 
-    Write ─▶ condition holds? ─▶ fits into the quota? ─▶ all of its keys change, or none
-    Tick  ─▶ advances the clock, so that keys also expire while nobody writes
+    write ─▶ condition holds? ─▶ within the quota? ─▶ all of its keys change, or none
+    tick  ─▶ advances the clock, so that keys expire even when nobody writes
 
-Only nodes with a log hold the keys. Every node holds the names, so that it can tell a durable
-bucket from one in memory without a request.
+Only nodes with a Raft log hold the keys. Every node holds the names, so that it can tell durable
+buckets from in-memory ones without a request.
 
 Invariants:
 
-- A version is the write's revision followed by the key's position in the command. A revision
-  contains the cluster epoch, so no version repeats, even after a recovery or a restore.
+- A version is the write's revision followed by the key's position in the command. Revisions include
+  the cluster epoch, so a version is never reused, even after a recovery or a restore.
 - TTLs run on the machine's own clock, which advances with log time within one cluster epoch. A
-  restored key therefore keeps the TTL that it had left, whatever the log time of its new cluster.
-- Results contain no values, because sessions keep results, and clients hold the sessions.
+  restored key therefore keeps its remaining TTL, whatever the log time of its new cluster.
+- Results never contain values, because results are cached in sessions, which clients hold too.
 """
 
 from itertools import islice, takewhile
@@ -43,11 +43,12 @@ KEYS = 8
 NAMES = 9
 
 EXPIRED_MAX = 1024
-"""Expired keys that one command removes, so that a mass expiry doesn't block the event loop. Those
-that remain already count as absent."""
+"""The maximum number of expired keys that one command removes, so that a mass expiry doesn't block
+the event loop. The remaining ones are already treated as absent.
+"""
 
 Name = Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
-"""A bucket, a zero byte and a key."""
+"""The bucket name, a zero byte, and the key."""
 
 _Value = Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)]
 Entry = Annotated[bytes, msgspec.Meta(min_length=HEADER_SIZE)]
@@ -62,11 +63,11 @@ class DurableWrite(msgspec.Struct, frozen=True, array_like=True, tag=1):
     items: Annotated[
         tuple[tuple[Name, _Value | None], ...], msgspec.Meta(max_length=limits.KV_BULK_KEYS)
     ]
-    """Names with their new values; None deletes."""
+    """Pairs of name and new value, where None deletes the key."""
     ttl: _Number | None = 0
     """In milliseconds. 0 means no expiry, and None keeps the expiry of the current value."""
     condition: _Version | None = None
-    """The version that the keys must have; `NO_VERSION` if they must be absent."""
+    """The version that the keys must have, or `NO_VERSION` if they must be absent."""
 
 
 class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -88,7 +89,7 @@ Result = DurableWritten | DurableConflict
 
 
 class DurableKeysTouched(msgspec.Struct, frozen=True):
-    """A command has written these keys, tried to, or found them expired."""
+    """A command wrote these keys, tried to write them, or removed them because they had expired."""
 
     names: tuple[bytes, ...]
 
@@ -164,7 +165,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
             ttl = kept_ttl if write.ttl is None else write.ttl
             end = min(self.clock + ttl, EXPIRY_MAX) if ttl else 0
             version = version_bytes(self.revision, position)
-            changes[name] = pack_entry(version, end=end, flags=0, value=value)
+            changes[name] = pack_entry(version, expiry=end, flags=0, value=value)
         growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
         if growth > 0 and self.size + growth > self.quota:
             raise LimitError(
@@ -201,7 +202,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         return self._expiries[0][0] if self._expiries else None
 
     def get(self, name: bytes) -> bytes | None:
-        """Return the entry of a key with its remaining TTL, or None if the key has no value."""
+        """Return a key's entry with its remaining TTL, or None if the key doesn't exist."""
         entry = self._entries.get(name)
         entry = entry and to_wire(entry, self.clock)
         return None if entry is None or is_tombstone(entry) else entry
@@ -233,7 +234,7 @@ def _cost(name: bytes, entry: bytes | None) -> int:
 
 
 class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Reserve a bucket name for durable use, permanently."""
+    """Permanently reserve a bucket name for durable use."""
 
     bucket: _Bucket
 
@@ -246,7 +247,7 @@ class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]
 
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
-        """Replaced as a whole, so that any thread can read it."""
+        """Replaced rather than mutated, so that reading it is thread-safe."""
 
     def execute(
         self,

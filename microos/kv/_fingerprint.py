@@ -58,7 +58,7 @@ def fingerprint(value: object) -> bytes:
 
 
 def qualified_name(thing: Any) -> str:
-    """Return the name of a class or function, with its module. A script counts as its own."""
+    """Return the dotted name of a class or function, using a script's importable module name."""
     return f"{importable_name(thing.__module__)}.{thing.__qualname__}"
 
 

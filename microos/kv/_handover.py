@@ -1,7 +1,8 @@
-"""Decides when a starting node has its replicas, and when a stopping node has handed its own over.
+"""Decides when a starting node's replicas are ready and when a draining node's handover is done.
 
-Both are read off the ring. The data itself moves by anti-entropy: a stopping node withdraws from
-the ring, the new owners pull its slots, and the leader settles each slot that they have in sync.
+Both conditions are derived from the ring. The data itself moves by anti-entropy: a draining node
+withdraws from the ring, the new owners pull its slots, and the leader settles each slot once they
+are in sync.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from microos.ring.quorum import sources_needed
 from microos.ring.ring import ReplicaOwner, Ring
 
 INTERNAL_PREFIX = b"microos."
-"""The name prefix of the telemetry buckets, whose loss deserves no warning."""
+"""The name prefix of the telemetry buckets, whose loss doesn't warrant a warning."""
 
 
 def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
@@ -32,7 +33,7 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     if ring.paused == REMOVALS:
         down = sum(not core.is_up(member.owner) for member in ring.members)
         if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
-            return ""  # The ring stays paused until the dead return or are declared gone.
+            return ""  # The ring stays paused until the dead return or are force-removed.
     if all(member.owner != me for member in ring.members):
         # Probation can last for minutes, and a ring with enough members doesn't need this node.
         on_probation = any(
@@ -67,7 +68,7 @@ def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[Replica
 
 
 def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
-    """Return the slots that a stopping node still owns, or whose entries the owners may lack."""
+    """Return the slots that a draining node still owns, or whose entries the owners may lack."""
     ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
     # Nodes that have just joined count too, even before gossip has delivered their advert.
     staying = {member.node_id: advert_of(member) for member in kernel.members.staying()}
@@ -101,7 +102,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         remaining=slots,
         description=description,
         has_recipient=bool(recipients),
-        # Detecting and replacing a dead owner are steps forward, even though no data moves.
+        # Detecting and replacing a dead owner counts as progress, even though no data moves.
         marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
         obstacle=_obstacle(kernel, core, recipients, down),
         is_at_risk=store.has_application_data,  # A cache can be refilled.

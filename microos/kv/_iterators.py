@@ -1,4 +1,4 @@
-"""The async iterators of a bucket: over its keys, and over the states of one key."""
+"""Async iterators over a bucket's keys and over the changes to one key."""
 
 from __future__ import annotations
 
@@ -24,14 +24,24 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 WATCH_RETRY_DELAY = 0.5
-"""Pause of a watch while the owners of its key cannot be reached [s]."""
+"""Seconds between a watch's retries while the key's replicas are unreachable."""
 
 REREAD_BACKOFF = Backoff(0.005, WATCH_RETRY_DELAY)
 """Delay before a watch rereads a key whose latest write has not reached a quorum yet."""
 
 
 class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
-    """Iterates over the keys and values of a bucket. Made by `Bucket.scan`."""
+    """An async iterator over key-value pairs, as returned by `Bucket.scan`.
+
+    Don't instantiate this class directly. It fetches one page of keys at a time, so you can stop
+    early without reading the whole bucket. If a step fails or is cancelled, you can keep iterating.
+
+    Example:
+        >>> users = node.kv.bucket("users", int)
+        >>> versions = await users.put_many({"eu/ann": 31, "eu/bob": 27, "us/cid": 45})
+        >>> [pair async for pair in users.scan("eu/")]
+        [('eu/ann', 31), ('eu/bob', 27)]
+    """
 
     def __init__(
         self,
@@ -41,14 +51,14 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         *,
         defers_errors: bool = False,
     ) -> None:
-        """Called by microos only.
+        """Create a scan. This constructor is for internal use.
 
         Args:
-            read_page: Returns the items after a key, the last key of this page, and whether it is
-                the last page.
-            after: Where to begin.
-            decode: Returns the value for a key and its data, or raises `RejectedError`.
-            defers_errors: Whether the first such error is raised only after the remaining items.
+            read_page: Given a key, returns the items that follow it, the page's last key, and
+                whether this is the final page.
+            after: The key to start after.
+            decode: Given a key and its data, returns the value or raises `RejectedError`.
+            defers_errors: Whether to yield all remaining items before raising the first such error.
         """
         self._read_page = read_page
         self._after = after
@@ -79,7 +89,20 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
 
 
 class KeyWatch(ClosableIterator[S]):
-    """Iterates over the states of a key. Made by `Bucket.watch`."""
+    """An async iterator over the successive states of a key, as returned by `Bucket.watch`.
+
+    Don't instantiate this class directly. The first state is the current one, and iteration
+    continues until you close the watch. Waiting for the next state can be cancelled safely.
+
+    Example:
+        >>> jobs = node.kv.bucket("jobs", str)
+        >>> async with jobs.watch("job-1") as states:
+        ...     print(await anext(states))
+        ...     version = await jobs.put("job-1", "done")
+        ...     print((await anext(states)).value)
+        None
+        done
+    """
 
     def __init__(
         self,
@@ -88,22 +111,22 @@ class KeyWatch(ClosableIterator[S]):
         sleep: Callable[[float], Awaitable[None]],
         state_of: Callable[[bytes | None], S],
     ) -> None:
-        """Called by microos only.
+        """Create a watch. This constructor is for internal use.
 
         Args:
-            read: Returns the present entry.
-            wait_for_newer: Returns the head of the newest entry, once the key may have changed.
-            pause: Waits for some seconds.
-            state_of: Returns the state that an entry shows to the user.
+            read: Returns the key's current entry.
+            wait_for_newer: Waits until the key may have changed, and returns its newest header.
+            sleep: Sleeps for the given number of seconds.
+            state_of: Converts an entry to the state that the user sees.
         """
         self._read = read
         self._wait_for_newer = wait_for_newer
         self._sleep = sleep
         self._state_of = state_of
         self._known = b""
-        """The head of the entry that was read last; empty before the first read."""
+        """The header of the last entry read, or empty before the first read."""
         self._last_version: bytes | None = None
-        """The version of the last state, `NO_VERSION` without a value; None before the first."""
+        """The last version yielded (`NO_VERSION` for an absent key), or None before the first."""
 
     @in_caller
     async def __anext__(self) -> S:
@@ -130,7 +153,8 @@ class KeyWatch(ClosableIterator[S]):
             if version != self._last_version:
                 self._last_version = version
                 return entry
-            if newest and is_newer(newest, head):  # An owner has a write that is not complete.
+            # A write has reached an owner but not yet a quorum.
+            if newest and is_newer(newest, head):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
         raise StopAsyncIteration

@@ -1,4 +1,4 @@
-"""`node.kv`: buckets, the ring, and statistics of the store."""
+"""The `node.kv` handle: buckets, ring administration and store statistics."""
 
 from __future__ import annotations
 
@@ -28,38 +28,65 @@ from microos.ring.store import SEPARATOR
 T = TypeVar("T")
 
 BUCKETS_MAX = 100
-"""Names in the answer of `Kv.buckets`."""
+"""The maximum number of names that `Kv.buckets` returns."""
 
 
 class KvStatistics(msgspec.Struct, frozen=True):
-    """Figures of the store on one node."""
+    """A snapshot of one node's in-memory key-value store, as returned by `Kv.statistics`.
+
+    Keys are hashed to 1,024 slots, each of which is replicated on up to three nodes.
+
+    Example:
+        >>> version = await node.kv.bucket("carts").put("ann", ["book"])
+        >>> statistics = node.kv.statistics()
+        >>> statistics.slots, statistics.bytes_kept < statistics.bytes_max
+        (1024, True)
+    """
 
     ring_epoch: int
-    """Epoch of the ring; 0 before the first."""
+    """The ring's current epoch, or 0 before the ring has formed."""
     under_replicated: int
-    """Slots of the whole ring that may lack a copy on a living node. While it is 0, any single node
-    can stop without losing data. Until a new node is in the ring, it reports all slots."""
+    """The number of slots in the whole ring that may be missing a replica on a live node. While it
+    is 0, any single node can stop without losing data. A new node reports all slots until it has
+    joined the ring.
+    """
     slots: int
-    """Slots that this node owns."""
+    """The number of slots that this node owns."""
     joint: int
-    """Slots of this node that change owners."""
+    """The number of this node's slots whose replica set is changing."""
     filling: int
-    """Slots that this node is still copying from other owners."""
+    """The number of slots that this node is still pulling from other owners."""
     handing_over: int
-    """Slots that this node stores but no longer owns."""
+    """The number of slots that this node still stores but no longer owns."""
     entries: int
+    """The number of entries stored on this node, including tombstones."""
     tombstones: int
+    """The number of entries that mark a deleted, expired or evicted value."""
     bytes_kept: int
+    """The memory that the entries use, in bytes."""
     bytes_max: int
+    """The memory limit in bytes, from the `kv.memory` setting."""
     evicted: int
-    """Values removed since the start because memory was short."""
+    """The number of values evicted for lack of memory since the node started."""
     bytes_pulled: int
-    """Bytes copied from other owners since the start."""
+    """The number of bytes pulled from other owners since the node started."""
     in_flight: int
+    """The number of store operations in progress on this node."""
 
 
 class Kv(Handle):
-    """`node.kv`."""
+    """The cluster's distributed key-value store, available as `node.kv`.
+
+    Don't instantiate this class directly. Most applications need only `bucket`; the other methods
+    are for monitoring and administration. All methods can be cancelled safely, although a cancelled
+    `force_remove` may still take effect.
+
+    Example:
+        >>> carts = node.kv.bucket("carts", list[str])
+        >>> version = await carts.put("ann", ["book"])
+        >>> "carts" in await node.kv.buckets()
+        True
+    """
 
     def __init__(
         self,
@@ -108,31 +135,35 @@ class Kv(Handle):
         evict: bool = False,
         durable: bool = False,
     ) -> Bucket[Any]:
-        """Return a handle to a bucket. No I/O.
+        """Return a handle to a bucket. This performs no I/O, and buckets need not be created first.
+
+        A name is either durable or in memory, and the first durable write reserves it permanently.
+        Operations raise `RejectedError` with the reason `bucket_kind` if you use a reserved name
+        without `durable=True`, or pass `durable=True` for a name that has keys in memory. They
+        raise it with the reason `no_data_dir` if the bucket is durable but the voters have no data
+        directory.
 
         Args:
-            name: 1 to 128 bytes. Each bucket has its own keys.
-            type: Type of the values, which every read and write validates.
-            ttl: Default lifetime of values [s]. None: until they are deleted.
-            consistency: Default level, `quorum` or `consistency_one` (see `kv/_bucket.py`).
-            evict: The bucket is a cache: if the memory of an owner is full, its least recently used
-                values are removed. Without it, writes fail with `LimitError`.
-            durable: Keep the bucket in the replicated log, so that it survives a stop or a power
-                loss of all nodes and is part of backups. Every operation is then linearizable,
-                whatever its `consistency`, and needs a majority of the voters. All durable buckets
-                share the quota `kv.durable_quota`.
-
-        The first durable write reserves the name permanently. Operations raise `RejectedError` with
-        the reason `bucket_kind` if a reserved name is used without `durable=True`, or a name that
-        has keys in memory with it. They raise it with the reason `no_data_dir` if the bucket is
-        durable and the voters have no data directory.
+            name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
+            type: The type of the values, which is validated on every read and write. Defaults to
+                `Any`.
+            ttl: The default TTL for values, in seconds. Defaults to None, which means no expiry.
+            consistency: The default consistency level. With `"quorum"` (the default), operations
+                wait for a majority of a key's replicas. With `"one"`, they wait for a single
+                replica, so they keep working on both sides of a partition but may read stale data.
+            evict: If true, the bucket is an LRU cache whose values are evicted when a replica owner
+                runs short of memory. By default, writes fail with `LimitError` instead.
+            durable: If true, store the bucket in the Raft log, so that it survives a shutdown or
+                power loss of all nodes and is included in backups. Every operation is then
+                linearizable regardless of `consistency`, and needs a majority of the voters. All
+                durable buckets share the `kv.durable_quota`. Defaults to False.
 
         Raises:
-            ValueError: Both `durable` and `evict` are set, or an argument is out of range.
+            ValueError: If both `durable` and `evict` are set, or an argument is out of range.
         """
         if durable and evict:
             raise ValueError(
-                f"bucket {name!r}: a durable bucket never drops values, so it can't have "
+                f"bucket {name!r}: a durable bucket never evicts values, so it can't have "
                 "evict=True; remove one of the two options"
             )
         options = BucketOptions(name, type, ttl, consistency, self._timeout)
@@ -143,22 +174,33 @@ class Kv(Handle):
 
     @any_thread
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
-        """Return a handle to a bucket of either kind, for tools that only know its name. No I/O."""
+        """Return a handle to a bucket without having to know whether it is durable.
+
+        This is meant for tools that have only the bucket's name. It performs no I/O.
+
+        Args:
+            name: The bucket's name.
+            type: The type of the values. Defaults to `Any`.
+        """
         return self.bucket(name, type, durable=self.is_durable(name))
 
     @any_thread
     def is_durable(self, name: str) -> bool:
-        """Return whether a bucket name is reserved for durable use, as far as this node knows."""
+        """Return whether a bucket is durable, according to this node's copy of the cluster state.
+
+        Args:
+            name: The bucket's name.
+        """
         return name in self._durable.declared.names
 
     async def durable_usage(self, *, timeout: float | None = None) -> DurableUsage:
-        """Return how many keys and bytes all durable buckets have, and their quota.
+        """Return the key count, size and quota of all durable buckets combined.
 
         Args:
-            timeout: In seconds. Default: the node's `kv.timeout`.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
 
         Raises:
-            NoQuorumError: No majority of the voters responded in time.
+            NoQuorumError: If a majority of the voters didn't respond in time.
         """
         return await self._durable.usage(
             self._driver.deadline_after(self._resolve_timeout(timeout))
@@ -171,11 +213,14 @@ class Kv(Handle):
         return timeout
 
     def last_loss(self) -> DataLoss | None:
-        """Return when in-memory data of applications was last lost, or None if never. No I/O."""
+        """Return the most recent loss of in-memory application data, or None if there was none.
+
+        This reads the node's copy of the cluster state and performs no I/O.
+        """
         return self._losses.last
 
     def _cache(self, name: str, ttl: float, timeout: float) -> ResultCache:
-        """Return the cache of a function (`microos.cached`). Thread-safe."""
+        """Return the result cache for a `microos.cached` function. Thread-safe."""
         values, claims = self.bucket(name, bytes, evict=True), self.bucket(name, bytes)
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
 
@@ -192,19 +237,20 @@ class Kv(Handle):
 
     @any_thread
     def _ring(self) -> Ring:
-        """Return the owners of all slots as this node knows them. Immutable. No I/O."""
+        """Return this node's immutable snapshot of the ring, without any I/O."""
         return self._kernel.ring.current()[0]
 
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
-        """Return the names of the buckets that have keys, durable or in memory, sorted.
+        """Return the sorted names of the buckets that have keys, whether durable or in memory.
 
-        Buckets that the access rules don't let this application read are left out.
+        Buckets that the authorization policy doesn't let this application read are omitted. Each
+        bucket can cost a request to every replica owner, so the result is limited to 100 names.
 
         Args:
-            timeout: Default: the node's `kv.timeout` [s].
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
 
-        Cost:
-            One request to all owners for each bucket. So there are at most 100 names.
+        Raises:
+            NoQuorumError: If too few replicas responded in time.
         """
         deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
         found: list[str] = []
@@ -217,35 +263,35 @@ class Kv(Handle):
             page = cast(KeyPage, await self._driver.run("find buckets", begin, deadline))
             names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
             found += map(bytes.decode, names)
-            # No name of the last bucket is after this.
+            # Skip past all remaining keys of the last bucket.
             after = found[-1].encode() + b"\1" if names else after
         access = self._kernel.access
         if self._durable.declared.names and self._kernel.log.has_leader:
             found += (await self._durable.usage(deadline)).buckets
-        else:  # Without a leader, it is unknown which of them have keys.
+        else:  # Without a leader, we can't tell which of them have keys.
             found += self._durable.declared.names
         found = sorted({*found})[:BUCKETS_MAX]
         return [name for name in found if not access.guards_data or access.allows("kv.read", name)]
 
     async def force_remove(self, node: str, *, timeout: float | None = None) -> int:
-        """Declare that a dead node never comes back. Data that only it had is lost.
+        """Permanently remove a dead node from the ring, giving up any data that only it held.
 
-        This is needed only if so many owners died together that a slot has no quorum left. Dead
-        nodes are otherwise replaced automatically. A process that was declared gone never owns
-        slots again.
+        Dead nodes are normally replaced automatically. You need this only if so many replica owners
+        died together that a slot has lost its quorum. A process that has been removed this way can
+        never own slots again.
 
         Args:
-            node: Name or id of the node.
-            timeout: Default: the node's `kv.timeout` [s].
+            node: The dead node's name or ID.
+            timeout: In seconds. Defaults to the `kv.timeout` setting.
 
         Returns:
-            The number of owners removed, one per process that ran the node. 0: all were removed
-            before.
+            The number of replica owners removed, which is one for each of the node's processes that
+            was still in the ring, or 0 if all had already been removed.
 
         Raises:
-            RejectedError: The node is alive or owns no slots.
-            NoQuorumError: No majority of the voters answered; nothing was changed.
-            UncertainError: The change may have happened.
+            RejectedError: If the node is alive or owns no slots.
+            NoQuorumError: If a majority of the voters didn't respond. Nothing was changed.
+            UncertainError: If the removal wasn't confirmed in time. It may still take effect.
         """
         wait = self._resolve_timeout(timeout)
         members, holdings = self._kernel.members.all(), self._ring().holdings
@@ -257,13 +303,13 @@ class Kv(Handle):
             former = {each.node_id for each in holdings} - {member.node_id for member in members}
             advice = "stop it first"
             if former:
-                advice += f", or use the id of a former node: {', '.join(sorted(former))}"
-            raise RejectedError(f"node {node!r} is alive and cannot be declared gone; {advice}")
+                advice += f", or use the ID of a former node: {', '.join(sorted(former))}"
+            raise RejectedError(f"node {node!r} is alive and cannot be force-removed; {advice}")
         ids = dict.fromkeys([*named, node])
         owners = tuple(owner for owner in holdings if owner.node_id in ids)
         if not owners:
             raise RejectedError(
-                f"node {node!r} owns no slots, so there is nothing to give up; "
+                f"node {node!r} owns no slots, so there is nothing to remove; "
                 "`microos ring show` lists the owners"
             )
         return (
@@ -273,10 +319,10 @@ class Kv(Handle):
         ).count
 
     def statistics(self) -> KvStatistics:
-        """Return the figures of this node's store. Cost: O(slots).
+        """Return statistics about this node's part of the in-memory store, without any I/O.
 
         Raises:
-            NoQuorumError: The node has not started yet.
+            NoQuorumError: If the node hasn't started yet.
         """
         core = self._driver.core
         ring, store = core.ring, core.replica.store

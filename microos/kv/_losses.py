@@ -1,11 +1,11 @@
-"""State machine 10: remembers that in-memory data was lost, for `microos doctor`.
+"""State machine 10, which records losses of in-memory data for `microos doctor`.
 
-    owner   ── "I hold application data", or no longer ──▶ log
-    ring    ── all owners of a slot are gone, and one of them held data ──▶ leader ──▶ log
+    owner   ── starts or stops holding application data ──▶ log
+    ring    ── a slot lost all its owners, and one of them held data ──▶ leader ──▶ log
 
-The record is in the log because the processes that knew about the data are the ones that are gone.
-Caches and the buckets of microos itself don't count as application data. Owners report once per
-second and when they stop, so a crash within a second of an owner's first key goes unnoticed.
+The record lives in the Raft log because the only processes that knew about the data are the ones
+that died. Caches and microos's internal buckets don't count as application data. Owners report once
+per second and on shutdown, so a crash within a second of an owner's first key goes unnoticed.
 """
 
 from contextlib import suppress
@@ -29,25 +29,34 @@ NUMBER = 10
 HOLDERS_MAX = 4 * limits.RING_MEMBERS_MAX
 
 EMPTY_AFTER = 10.0
-"""Seconds without data after which an owner reports that. Short-lived keys would otherwise cause a
-steady stream of commands."""
+"""Seconds without data before an owner reports being empty. Short-lived keys would otherwise cause
+a steady stream of commands.
+"""
 
 TIMEOUT = 5.0
 """Seconds to wait for a commit."""
 
 STOP_TIMEOUT = 0.5
-"""The same for a stopping node, whose majority may be stopping as well."""
+"""The commit timeout during shutdown, when the majority may be shutting down too."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class DataLoss(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """An incident in which slots of the ring lost all their replicas."""
+    """An incident in which ring slots lost all their replicas, as returned by `Kv.last_loss`.
+
+    Example:
+        >>> loss = node.kv.last_loss()
+        >>> print(f"lost {loss.slots} of 1024 slots" if loss else "no data lost")
+        no data lost
+    """
 
     time: Annotated[float, msgspec.Meta(ge=0.0, le=1e11)]
-    """When the cluster noticed it, in Unix time."""
+    """When the cluster detected the loss, in Unix time."""
     slots: _Count
+    """How many of the 1,024 slots lost their data."""
     ring_epoch: _Count
+    """The ring epoch in which these slots were reassigned."""
     revision: _Count
     """The ring revision at which the last of these slots got new owners."""
 
@@ -68,7 +77,7 @@ Command = DataLoss | UpdateDataHolders
 
 
 class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
-    """The owners that hold application data, and the last loss of such data."""
+    """Tracks which owners hold application data, and the most recent loss of such data."""
 
     number = NUMBER
     name = "losses of in-memory data"
@@ -90,7 +99,7 @@ class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
             updated = {*self.holders, *command.add} - {*command.remove}
             self.holders = tuple(sorted(updated))[:HOLDERS_MAX]
         elif last is None or command.revision > last.revision:
-            # Slots settle in batches.
+            # Slots settle in batches, so merge the losses of one ring epoch.
             if last is not None and last.ring_epoch == command.ring_epoch:
                 slots = min(SLOTS, last.slots + command.slots)
                 command = msgspec.structs.replace(command, time=last.time, slots=slots)
@@ -101,7 +110,7 @@ class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
 
 
 class DataLossReporter:
-    """Keeps the `DataLossMachine` up to date with what this node sees."""
+    """Keeps the `DataLossMachine` up to date with this node's observations."""
 
     def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
         self._kernel = kernel
@@ -110,7 +119,9 @@ class DataLossReporter:
         self.machine = DataLossMachine()
         self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
-        """Every member collects them, because the leader may change before it has recorded them."""
+        """Losses awaiting a commit. Every member collects them, in case the leader changes
+        first.
+        """
         self._held_at = self._clock.now()
         kernel.machines.register(self.machine, lambda event: None)
         kernel.ring.has_application_data = self._has_application_data
@@ -124,7 +135,7 @@ class DataLossReporter:
         self._previous, self._ring = self._ring, self._kernel.ring.current()[0]
 
     def _has_application_data(self, departed: tuple[ReplicaOwner, ...]) -> bool:
-        # Any holder counts, because it may have just handed its keys to an owner that is now gone.
+        # Any holder counts, because it may have just handed its keys to an owner that then died.
         owners = self._kernel.ring.current()[0].holdings
         return any(owner in owners or owner in departed for owner in self.machine.holders)
 
@@ -170,5 +181,5 @@ class DataLossReporter:
                 await self._submit(loss)
 
     async def _submit(self, command: Command) -> None:
-        with suppress(MicroosError):  # The next round finds that the state still differs.
+        with suppress(MicroosError):  # The next round retries if the state still differs.
             await self._kernel.log.execute(DataLossMachine, command, timeout=TIMEOUT)

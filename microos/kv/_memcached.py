@@ -1,9 +1,4 @@
-"""Buckets on memcached, with the extra `memcached`.
-
-    carts = microos.kv.MemcachedBuckets("localhost:11211").bucket("carts", Cart)
-
-memcached cannot list its keys, so `scan` is refused.
-"""
+"""The memcached backend for buckets, which requires the `memcached` extra."""
 
 from __future__ import annotations
 
@@ -20,18 +15,18 @@ from microos.kv._server_bucket import BucketBackend, ServerBuckets, current_vers
 from microos.ring.entry import to_tombstone
 
 KEY_MAX = 250
-"""Longest key of memcached [bytes]. Longer ones are replaced by a hash."""
+"""memcached's maximum key length in bytes. Longer keys are replaced with a hash."""
 
 RELATIVE_MAX = 30 * 24 * 3600
-"""memcached takes a longer lifetime for a date [s]."""
+"""memcached interprets an expiration time above this many seconds as a Unix time."""
 
 
 class _MemcachedBackend(BucketBackend):
-    """The client of one memcached server."""
+    """A client for one memcached server."""
 
     def __init__(self, address: str, timeout: float) -> None:
         try:
-            # Only programs that use it have installed it.
+            # Imported lazily because it is an optional dependency.
             from pymemcache import PooledClient
             from pymemcache.exceptions import MemcacheClientError, MemcacheError
         except ImportError as error:
@@ -53,7 +48,9 @@ class _MemcachedBackend(BucketBackend):
             {_name(key): entry for key, entry in entries}, expire=_expiration_time(ttl_ms)
         )
         if failed:
-            raise UncertainError(f"memcached has not stored {len(failed)} values; write them again")
+            raise UncertainError(
+                f"memcached failed to store {len(failed)} values; write them again"
+            )
 
     def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
         name = _name(key)
@@ -66,7 +63,7 @@ class _MemcachedBackend(BucketBackend):
                 if entry is None or self._client.add(name, entry, expire=_expiration_time(ttl_ms)):
                     return found
             elif entry is None:
-                # There is no conditional delete.
+                # memcached has no conditional delete, so write a short-lived tombstone.
                 if self._client.cas(name, to_tombstone(before), token, expire=1):
                     return found
             elif self._client.cas(name, entry, token, expire=_expiration_time(ttl_ms)):
@@ -76,27 +73,40 @@ class _MemcachedBackend(BucketBackend):
         self._client.delete(_name(key))
 
     def find(self, prefix: bytes) -> Iterable[bytes]:
-        raise RejectedError("memcached cannot list its keys; keep a list of them under a key")
+        raise RejectedError(
+            "memcached cannot list its keys; maintain an index under a separate key"
+        )
 
 
 def _name(key: bytes) -> str:
-    """Return a key as memcached accepts it: short, and without spaces."""
+    """Escape a key for memcached, hashing it if it is too long."""
     name = quote(key, safe=":/@,;=+!$")
     return name if len(name) <= KEY_MAX else "#" + sha256(key).hexdigest()
 
 
 def _expiration_time(ttl_ms: int) -> int:
-    """Return a lifetime [ms] for memcached, in whole seconds or as a date."""
+    """Convert a TTL to memcached's expiration time: seconds from now, or a Unix time if long."""
     seconds = ceil(ttl_ms / 1000.0)
     return seconds if seconds <= RELATIVE_MAX else int(time.time()) + seconds
 
 
 class MemcachedBuckets(ServerBuckets):
-    """Buckets on one memcached server.
+    """Buckets stored on a memcached server, usable without a node.
+
+    This requires the `memcached` extra. memcached can't list its keys, so `Bucket.scan` raises
+    `RejectedError`. Connections are opened on first use.
 
     Args:
-        address: HOST:PORT.
-        timeout: Longest wait for an answer [s].
+        address: The server's address, as `HOST:PORT`. Defaults to `localhost:11211`.
+        timeout: Seconds to wait for a connection or a response. Defaults to 5.
+
+    Raises:
+        ImportError: If the `memcached` extra isn't installed.
+
+    Example:
+        >>> server = microos.kv.MemcachedBuckets("localhost:11211")
+        >>> carts = server.bucket("carts", list[str], ttl=3600.0)
+        >>> version = await carts.put("ann", ["book"])  # doctest: +SKIP
     """
 
     def __init__(self, address: str = "localhost:11211", *, timeout: float = 5.0) -> None:

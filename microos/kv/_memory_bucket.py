@@ -1,7 +1,4 @@
-"""Buckets in the memory of this process, for tests of programs without a cluster.
-
-carts = microos.kv.MemoryBuckets().bucket("carts", Cart)
-"""
+"""An in-process backend for buckets, for testing applications without a cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from microos.kv._server_bucket import BucketBackend, ServerBuckets, current_vers
 
 
 class _MemoryBucketBackend(BucketBackend):
-    """A server that is a dictionary. Expired entries stay in it."""
+    """A backend that is just a dictionary. It never removes expired entries."""
 
     timeout = 5.0
     errors = rejections = ()
@@ -47,7 +44,18 @@ class _MemoryBucketBackend(BucketBackend):
 
 
 class MemoryBuckets(ServerBuckets):
-    """Buckets in the memory of this process."""
+    """Buckets stored in this process's memory, for testing code without starting a node.
+
+    Each instance has its own data, which all the buckets created from it share.
+
+    Example:
+        >>> buckets = microos.kv.MemoryBuckets()
+        >>> hits = buckets.bucket("hits", int)
+        >>> await hits.incr("home")
+        1
+        >>> buckets.blocking_bucket("hits", int).get("home")
+        1
+    """
 
     def __init__(self) -> None:
         super().__init__(_MemoryBucketBackend())

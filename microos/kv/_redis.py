@@ -1,7 +1,4 @@
-"""Buckets on Redis, with the extra `redis`.
-
-carts = microos.kv.RedisBuckets("redis://localhost").bucket("carts", Cart)
-"""
+"""The Redis backend for buckets, which requires the `redis` extra."""
 
 from __future__ import annotations
 
@@ -22,15 +19,15 @@ if found == ARGV[1] then
 end
 return found
 """
-"""Writes an entry if the key has a version. An entry begins with its version."""
+"""A Lua compare-and-set script, which relies on entries starting with their version."""
 
 
 class _RedisBucketBackend(BucketBackend):
-    """The client of one Redis server."""
+    """A client for one Redis server."""
 
     def __init__(self, url: str, timeout: float) -> None:
         try:
-            import redis  # Only programs that use it have installed it.
+            import redis  # Imported lazily because it is an optional dependency.
         except ImportError as error:
             raise ImportError(missing_extra("the Redis backend", "redis")) from error
         self.timeout = timeout
@@ -65,11 +62,23 @@ class _RedisBucketBackend(BucketBackend):
 
 
 class RedisBuckets(ServerBuckets):
-    """Buckets on one Redis server.
+    """Buckets stored on a Redis server, usable without a node.
+
+    This requires the `redis` extra. Keys are stored as `BUCKET:KEY`, and connections are opened on
+    first use.
 
     Args:
-        url: As for `redis.Redis.from_url`, with user, password and database.
-        timeout: Longest wait for an answer [s].
+        url: A URL for `redis.Redis.from_url`, which may include a user, a password and a database
+            number. Defaults to `redis://localhost:6379`.
+        timeout: Seconds to wait for a connection or a response. Defaults to 5.
+
+    Raises:
+        ImportError: If the `redis` extra isn't installed.
+
+    Example:
+        >>> server = microos.kv.RedisBuckets("redis://localhost:6379/0")
+        >>> carts = server.bucket("carts", list[str], ttl=3600.0)
+        >>> version = await carts.put("ann", ["book"])  # doctest: +SKIP
     """
 
     def __init__(self, url: str = "redis://localhost:6379", *, timeout: float = 5.0) -> None:

@@ -1,4 +1,4 @@
-"""A bucket in the store of the cluster: it passes its operations to the store of this node."""
+"""In-memory buckets, which delegate their operations to the node's `StoreDriver`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class RingBucket(Bucket[T]):
-    """A bucket whose keys are in the ring."""
+    """A bucket that is replicated in memory on the ring."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class RingBucket(Bucket[T]):
         if self.name in self._durable.names:
             raise RejectedError(
                 f"bucket {self.name!r} is durable; open it with durable=True, or choose another "
-                "name for the bucket in memory",
+                "name for the in-memory bucket",
                 reason="bucket_kind",
             )
 
@@ -77,7 +77,7 @@ class RingBucket(Bucket[T]):
     async def _read_batch(
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> list[Any]:
-        """Read keys in groups, and then the undecided ones one by one, in one turn."""
+        """Read keys in batches, then reread any undecided ones individually and concurrently."""
         names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 
@@ -100,7 +100,7 @@ class RingBucket(Bucket[T]):
     async def _run_all(
         self, begin: Sequence[Callable[[StoreCore, float], int]], deadline: float
     ) -> list[Any]:
-        """Run reads in one turn; raise the error of the first one that has failed."""
+        """Run reads concurrently, and raise the first error if any of them fails."""
         results = await self._driver.run_all(f"get_many {self.name}", begin, deadline)
         for result in results:
             if isinstance(result, MicroosError):

@@ -1,13 +1,14 @@
-"""Buckets on a server that a team runs already: Redis, memcached, or the memory of this process.
+"""Buckets backed by Redis, memcached or process memory instead of the cluster.
 
-    async method ─▶ worker thread ─▶ client of the server          in trio and asyncio
-    method       ─────────────────▶ client of the server          in threads
+    async method    ─▶ worker thread ─▶ backend client          in trio and asyncio
+    blocking method ──────────────────▶ backend client          in threads
 
-A value is stored as one entry (`ring/entry.py`) with its version and its expiry, in ms since 1970.
-So versions, conditions and lifetimes in milliseconds work on every server. This needs no node.
+Each value is stored as an entry (`ring/entry.py`) that includes its version and its expiry in Unix
+milliseconds. Versions, conditional writes and millisecond TTLs therefore work on every backend,
+without a node.
 
-Differences to the store of the cluster: a write has no level, and cannot be repeated by its
-version. A watch reads the key every second.
+Unlike the cluster's buckets, these have no consistency levels, a write can't be retried by its
+version, and a watch polls the key once per second.
 """
 
 from __future__ import annotations
@@ -53,54 +54,54 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 WATCH_INTERVAL = 1.0
-"""Time between two reads of a watched key [s]."""
+"""Seconds between two polls of a watched key."""
 
 
 class BucketBackend(Protocol):
-    """The client of a server. Its methods block, and may be called in several threads."""
+    """A client for a storage server. Its methods block, and must be thread-safe."""
 
     timeout: float
-    """Longest wait for an answer [s]."""
+    """Seconds to wait for a response."""
     errors: tuple[type[Exception], ...]
-    """All exceptions of the client."""
+    """All exception types that the client raises."""
     rejections: tuple[type[Exception], ...]
-    """Those which the client raises when the server refuses a request."""
+    """The subset of `errors` that means that the server rejected the request."""
 
     def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the entries of these keys, in order."""
 
     def write(self, entries: Iterable[tuple[bytes, bytes]], ttl_ms: int) -> None:
-        """Write (key, entry). The server removes them after `ttl_ms` [ms]; 0: never."""
+        """Write (key, entry) pairs that expire after `ttl_ms`, or never if it is 0."""
 
     def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
-        """Write an entry, or delete it, if the key has a version; return the version found before.
+        """Write or delete an entry if the key has `version`, and return the version found.
 
-        `NO_VERSION` means that there is no entry, or an expired one.
+        `NO_VERSION` stands for a missing or expired entry.
         """
 
     def delete(self, key: bytes) -> None: ...
 
     def find(self, prefix: bytes) -> Iterable[bytes]:
-        """Return all keys that begin with `prefix`, in any order and perhaps twice."""
+        """Return all keys that start with `prefix`, in any order and possibly with duplicates."""
 
 
 def now_ms() -> int:
-    """Return the time since 1970 [ms]."""
+    """Return the Unix time in milliseconds."""
     return int(time.time() * 1000.0)
 
 
 def current_version(entry: bytes | None) -> bytes:
-    """Return the version of an entry; `NO_VERSION` if there is none or it has expired."""
+    """Return an entry's version, or `NO_VERSION` if it is missing or has expired."""
     if entry is not None and is_tombstone(to_wire(entry, now_ms())):
         entry = None
     return version_of(entry)
 
 
 class ServerBucket(Bucket[T]):
-    """A bucket on a server. Its keys there are `BUCKET:KEY`.
+    """A bucket on a `BucketBackend`, where its keys are stored as `BUCKET:KEY`.
 
     Args:
-        run: Runs a function that blocks.
+        run: Runs a blocking function.
     """
 
     def __init__(
@@ -108,23 +109,26 @@ class ServerBucket(Bucket[T]):
     ) -> None:
         super().__init__(BucketOptions(name, type, ttl, "quorum", server.timeout))
         if ":" in name:
-            raise ValueError(f"a bucket name on a server has no colon, found {name!r}")
+            raise ValueError(
+                f"a bucket name on an external server can't contain a colon, got {name!r}"
+            )
         self._server = server
         self._run_blocking = run
         self._prefix = f"{name}:".encode()
 
     async def _run(self, function: Callable[[], R], *, writes: bool = False) -> R:
-        """Call the server; convert its errors."""
+        """Call the backend, translating its exceptions into microos errors."""
         try:
             result: R = await self._run_blocking(function)
         except self._server.errors as error:
             text = f"bucket {self.name!r}: {str(error) or type(error).__name__}"
             if isinstance(error, self._server.rejections):
-                raise RejectedError(f"{text}; see the settings of the server") from error
+                raise RejectedError(f"{text}; check the server's configuration") from error
             causes = (error, error.__context__)
             if writes and not any(isinstance(cause, ConnectionRefusedError) for cause in causes):
                 raise UncertainError(
-                    f"{text}; the value may have been written, so read it", reason="connection_lost"
+                    f"{text}; the value may have been written, so read it back",
+                    reason="connection_lost",
                 ) from error
             raise UnavailableError(
                 f"{text}; check the server and its address", reason="connection_lost"
@@ -154,8 +158,8 @@ class ServerBucket(Bucket[T]):
     ) -> Version:
         if version is not None:
             raise RejectedError(
-                f"bucket {self.name!r}: this server cannot repeat a write by its version; "
-                "read the value, and write it with if_version"
+                f"bucket {self.name!r}: this server cannot retry a write by its version; "
+                "read the value and write it with if_version"
             )
         name, new = self._prefix + key, _next_version()
         entry = None if value is None else _entry(new, value, ttl_ms)
@@ -173,7 +177,7 @@ class ServerBucket(Bucket[T]):
                 current = await self._read(key, consistency_one, wait)
                 if current is not None and not is_tombstone(current):
                     break
-                # It has expired. The server has removed it, or will do so in a moment.
+                # The value has expired, and the server has removed it or is about to.
                 expected = found
                 found = await self._run(partial(write_if, expected), writes=True)
             if found != expected:
@@ -216,8 +220,8 @@ class ServerBucket(Bucket[T]):
                 return
             if time.monotonic() > until:
                 raise UnavailableError(
-                    f"bucket {self.name!r}: nothing was written within {wait:g} s, because other "
-                    "updates of the key came first; try again later"
+                    f"bucket {self.name!r}: nothing was written within {wait:g} s, because of "
+                    "concurrent updates to the key; try again later"
                 )
             await self._sleep(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
             conflicts += 1
@@ -233,7 +237,7 @@ class ServerBucket(Bucket[T]):
 
     async def _sleep(self, seconds: float) -> None:
         if self._run_blocking is run_inline:
-            time.sleep(seconds)  # noqa: ASYNC251 - a bucket for threads has no event loop
+            time.sleep(seconds)  # noqa: ASYNC251 - a blocking bucket has no event loop
         elif trio.lowlevel.in_trio_task():
             await trio.sleep(seconds)
         else:
@@ -241,17 +245,17 @@ class ServerBucket(Bucket[T]):
 
 
 def _entry(version: bytes, value: bytes, ttl_ms: int) -> bytes:
-    """Return an entry that expires after `ttl_ms` [ms]."""
-    return from_wire(pack_entry(version, end=ttl_ms, flags=0, value=value), now_ms())
+    """Build an entry that expires `ttl_ms` milliseconds from now."""
+    return from_wire(pack_entry(version, expiry=ttl_ms, flags=0, value=value), now_ms())
 
 
 def _next_version() -> bytes:
-    """Return a version that no other write has."""
+    """Return a unique version."""
     return version_bytes(time.time_ns() // 1000, random.getrandbits(64))
 
 
 async def _in_worker_thread(function: Callable[[], R]) -> R:
-    """Run a function that blocks in a worker thread, under asyncio or trio."""
+    """Run a blocking function in a worker thread, under either asyncio or trio."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -260,7 +264,7 @@ async def _in_worker_thread(function: Callable[[], R]) -> R:
 
 
 class _BlockingIterator(ThreadIteratorProxy):
-    """An iterator of a bucket for threads, whose block needs no node."""
+    """An iterator of a blocking bucket, whose `with` block needs no node."""
 
     def __enter__(self) -> Any:
         self._bridge.run(self._handle.__aenter__())  # type: ignore[attr-defined]
@@ -271,18 +275,18 @@ class _BlockingIterator(ThreadIteratorProxy):
 
 
 class _InlineFrontEnd:
-    """Runs the methods of a bucket in the thread that calls them (`_portal/proxy.py`)."""
+    """Runs a bucket's methods in the calling thread, on behalf of `_portal/proxy.py`."""
 
     def check_process(self) -> None: ...
 
     def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
-        """Run a coroutine that never waits, because all its functions block."""
+        """Run a coroutine that never suspends, because all of its I/O is blocking."""
         try:
             coroutine.send(None)
         except StopIteration as ended:
             result: R = ended.value
             return result
-        raise AssertionError("a bucket for threads has waited for an event loop")
+        raise AssertionError("a blocking bucket tried to await an event loop")
 
     def run_now(self, function: Callable[[], R]) -> R:
         return function()
@@ -296,7 +300,7 @@ class _InlineFrontEnd:
 
 
 class ServerBuckets:
-    """The buckets on one server."""
+    """Base class for the factories that create buckets on one backend."""
 
     def __init__(self, server: BucketBackend) -> None:
         self._server = server
@@ -306,9 +310,29 @@ class ServerBuckets:
     @overload
     def bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Bucket[Any]: ...
     def bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Bucket[Any]:
-        """Return a bucket for trio and asyncio. The arguments are those of `node.kv.bucket`."""
+        """Return a bucket for use with trio or asyncio. This performs no I/O.
+
+        Args:
+            name: The bucket's name, from 1 to 128 bytes and without a colon.
+            type: The type of the values, which is validated on every read and write. Defaults to
+                `Any`.
+            ttl: The default TTL for values, in seconds. Defaults to None, which means no expiry.
+
+        Raises:
+            ValueError: If `name` or `ttl` is invalid.
+        """
         return ServerBucket(self._server, _in_worker_thread, name, type, ttl)
 
     def blocking_bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Any:
-        """Return a bucket for threads: the same methods, which block."""
+        """Return a bucket for threaded code, with blocking versions of the `Bucket` methods.
+
+        Args:
+            name: The bucket's name, from 1 to 128 bytes and without a colon.
+            type: The type of the values, which is validated on every read and write. Defaults to
+                `Any`.
+            ttl: The default TTL for values, in seconds. Defaults to None, which means no expiry.
+
+        Raises:
+            ValueError: If `name` or `ttl` is invalid.
+        """
         return _InlineFrontEnd().wrap(ServerBucket(self._server, run_inline, name, type, ttl))

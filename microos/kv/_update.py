@@ -1,7 +1,7 @@
-"""Read and write one key for an update.
+"""The read and write steps of an atomic update on the ring.
 
-Updates of different nodes take turns at the key's coordinator. The read waits there for earlier
-updates. The coordinator then delays other writes until this update has written
+Updates from different nodes are serialized at the key's coordinator. The read queues there behind
+earlier updates, and the coordinator then holds back other writes until this update has written
 (`ring/conditional_write.py`).
 """
 
@@ -20,11 +20,11 @@ from microos.ring.core import StoreCore
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 
 RunOperation = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
-"""Runs one operation of the core and returns its result (`StoreDriver.run`)."""
+"""Runs one core operation and returns its result, like `StoreDriver.run`."""
 
 
 class RingUpdateTarget(msgspec.Struct, frozen=True):
-    """Adapts one key of the store to `_cluster/combiner.py`. Its state is the key's entry."""
+    """Adapts one key to `_cluster/combiner.py`, using the key's entry as the state."""
 
     run: RunOperation
     slot: int
@@ -66,5 +66,5 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
         def begin(core: StoreCore, now: float) -> int:
             return core.end_update(self.slot, self.name, deadline=now + UPDATE_HOLD, now=now)
 
-        with suppress(MicroosError):  # After `UPDATE_HOLD` the coordinator ends the update itself.
+        with suppress(MicroosError):  # The hold also times out after `UPDATE_HOLD`.
             await self.run(begin, inf, 0)

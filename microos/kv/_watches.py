@@ -1,14 +1,15 @@
-"""The watching node's side of key watches: all of them share one change stream per owner.
+"""The watching side of key watches, all of which share one change stream per owner.
 
-    KeyWatch ─▶ wait_for_newer ─▶ watched key ◀── heads ── stream ◀─▶ owner (`ring/watchers.py`)
+    KeyWatch ─▶ wait_for_newer ─▶ watched key ◀─ headers ─ stream ◀─▶ owner (`ring/watchers.py`)
 
-A stream has at most two calls in flight, however many keys it carries: a `WatchKeysRequest` that adds and
-removes keys, and a `PollKeysRequest` that waits for changes. A report is only a hint to read the key again.
+However many keys a stream carries, it has at most two calls in flight: a `WatchKeysRequest` that
+adds and removes keys, and a `PollKeysRequest` that waits for changes. A reported change is only a
+hint to reread the key.
 
-A key is watched at all of its owners that are up. Every acknowledged write reaches one of them, so
-a watch doesn't depend on detecting that an owner has failed or has missed a write. After any error
-the stream starts over, and the owner reports the current head of every key. No change is lost that
-way, and keys that have not changed are not read again.
+A key is watched at all of its live owners. Every acknowledged write reaches at least one of them,
+so a watch doesn't depend on detecting that an owner has failed or missed a write. After any error
+the stream restarts and the owner reports the current header of every key, so that no change is lost
+and unchanged keys aren't reread.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ from microos.ring.ring import ReplicaOwner
 from microos.ring.watchers import POLL_SECONDS
 
 REOPEN_BACKOFF = Backoff(0.1, 2.0)
-"""Delay before a failed stream starts over."""
+"""The delay before restarting a failed stream."""
 
 REREAD_INTERVAL = 1.0
-"""Seconds between reads of a key for which the owners' reports are not conclusive."""
+"""Seconds between reads of a key for which the owners' reports are inconclusive."""
 
 LINGER = 5.0
 """A key stays watched for one to two times this many seconds after its last wait."""
@@ -57,9 +58,9 @@ class _WatchedKey:
     def __init__(self, slot: int) -> None:
         self.slot = slot
         self.heads: dict[ReplicaOwner, bytes | None] = {}
-        """The head that each owner reported last; None if it has no entry."""
+        """The header that each owner last reported, or None if it has no entry."""
         self.unwatched_at: ReplicaOwner | None = None
-        """An owner that had no room to watch this key."""
+        """An owner that had no capacity to watch this key."""
         self.waiters = 0
         self.reported = trio.lowlevel.ParkingLot()
 
@@ -71,9 +72,9 @@ class _OwnerStream:
         self.owner = owner
         self.names: dict[bytes, None] = {}
         self.unsent: OrderedDict[bytes, None] = OrderedDict()
-        """Names that were added or removed since the owner was last told."""
+        """Names added or removed since the last request to the owner."""
         self.number = 0
-        """Identifies the stream at the owner; 0 until it is opened."""
+        """The stream's ID at the owner, or 0 until it is opened."""
         self.is_busy = False
         """Whether a `WatchKeysRequest` is in flight, or the stream is backing off."""
         self.is_polling = False
@@ -81,10 +82,10 @@ class _OwnerStream:
 
 
 class KeyWatches:
-    """All key watches of one node.
+    """All of one node's key watches.
 
     Args:
-        core: Returns the store's core, which knows the ring and the members that are up.
+        core: Returns the store core, which provides the ring and the live members.
         post: Sends a request to a node and passes its outcome to a callback.
     """
 
@@ -94,24 +95,25 @@ class KeyWatches:
         self._post = post
         self._keys: dict[bytes, _WatchedKey] = {}
         self._owners: dict[int, tuple[ReplicaOwner, ...]] = {}
-        """By slot that has had a watched key: where its keys are watched."""
+        """The owners at which keys are watched, for each slot that has had a watched key."""
         self._streams: dict[ReplicaOwner, _OwnerStream] = {}
         self._last_number = 0
         self._idle: dict[bytes, None] = {}
         """Keys whose last wait ended since the last sweep."""
         self._expiring: dict[bytes, None] = {}
-        """Keys whose last wait ended before that."""
+        """Keys whose last wait ended before the last sweep."""
         self._is_sweep_scheduled = False
         self._is_closed = False
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
-        """Wait until a key should be read again.
+        """Wait until a key should be reread.
 
         Args:
-            known: The head of the entry that was read last.
+            known: The header of the entry that was read last.
 
         Returns:
-            A newer head that an owner has, or `known` if the key may have changed without one.
+            A newer header from one of the owners, or `known` if the key may have changed
+            unreported.
         """
         key = self._keys.get(name)
         if key is None:
@@ -128,7 +130,7 @@ class KeyWatches:
                 for head in key.heads.values():
                     if head is not None and is_newer(head, known):
                         return head
-                # An owner without an entry either lags, or has already purged a tombstone.
+                # An owner without an entry is either lagging or has already purged a tombstone.
                 may_be_deleted = None in key.heads.values() and not is_tombstone(known)
                 is_unsure = may_be_deleted or key.unwatched_at is not None
                 until = self._clock.now() + REREAD_INTERVAL if is_unsure else inf
@@ -151,7 +153,7 @@ class KeyWatches:
             key.reported.unpark_all()
 
     def reroute(self) -> None:
-        """Move the watches to the current owners, after the ring or the members have changed."""
+        """Move the watches to the current owners after a ring or membership change."""
         if not self._keys or self._is_closed:
             self._owners.clear()
             return
@@ -209,11 +211,11 @@ class KeyWatches:
             self._flush(stream)
 
     def _flush(self, stream: _OwnerStream) -> None:
-        """Tell an owner about the next batch of added and removed keys."""
+        """Send the next batch of added and removed keys to an owner."""
         if self._streams.get(stream.owner) is not stream:
             return
         if not stream.names:
-            del self._streams[stream.owner]  # Without polls, it expires at the owner.
+            del self._streams[stream.owner]  # The owner expires it once the polls stop.
             return
         if stream.is_busy or not stream.unsent:
             return

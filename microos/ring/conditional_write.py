@@ -283,7 +283,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self.context.finish(
                 self,
                 OverloadedError(
-                    "earlier writes of the key took until the deadline; nothing was changed; "
+                    "timed out waiting for earlier writes to the key; nothing was changed, so "
                     "try again later"
                 ),
             )
@@ -292,7 +292,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
 def uncertain_error(cause: str = "") -> UncertainError:
     """Return the error for a write that may or may not have taken effect."""
     return UncertainError(
-        f"the conditional write was sent, and its outcome is unknown{cause}; read the key"
+        f"the conditional write was sent, but its outcome is unknown{cause}; read the key to check"
     )
 
 
@@ -300,10 +300,10 @@ def conflict(expected: int, found: int) -> ConflictError:
     """Return the error for a version mismatch, where version 0 stands for an absent key."""
     if expected == 0:
         return ConflictError(
-            f"the key has a value already, version {found}; read it", reason="exists", version=found
+            f"the key already exists, with version {found}; read it", reason="exists", version=found
         )
     return ConflictError(
-        f"the key does not have version {expected} but {found or 'no value'}; read it again",
+        f"expected the key to have version {expected}, got {found or 'no value'}; read it again",
         reason="version" if found else "absent",
         version=found,
     )

@@ -919,5 +919,5 @@ class StoreCore:
 
 def _entry(version: bytes, value: bytes | None, ttl_ms: int, *, flags: int = 0) -> bytes:
     if value is None:
-        return pack_entry(version, end=0, flags=flags | TOMBSTONE, value=b"")
-    return pack_entry(version, end=ttl_ms, flags=flags, value=value)
+        return pack_entry(version, expiry=0, flags=flags | TOMBSTONE, value=b"")
+    return pack_entry(version, expiry=ttl_ms, flags=flags, value=value)

@@ -33,7 +33,7 @@ class SlotsSettled(msgspec.Struct, frozen=True):
 class ReplicasLost(msgspec.Struct, frozen=True):
     """These slots lost so many owners that writes held only by those owners can't be recovered."""
 
-    _logged_as = ("error", "copies_lost")
+    _logged_as = ("error", "replicas_lost")
 
     revision: Revision
     slots: tuple[int, ...]
@@ -46,7 +46,7 @@ class ReplicasLost(msgspec.Struct, frozen=True):
 class OwnersDecommissioned(msgspec.Struct, frozen=True):
     """These owners were proven permanently dead, or an operator removed them by force."""
 
-    _logged_as = ("warning", "owners_gone")
+    _logged_as = ("warning", "owners_decommissioned")
 
     revision: Revision
     owners: tuple[ReplicaOwner, ...]

@@ -57,21 +57,21 @@ NO_VERSION = bytes(VERSION_SIZE)
 NO_HEAD = NO_VERSION + b"\0"
 
 
-def pack_entry(version: bytes, *, end: int, flags: int, value: bytes) -> bytes:
+def pack_entry(version: bytes, *, expiry: int, flags: int, value: bytes) -> bytes:
     """Build an entry.
 
     Args:
         version: The 16-byte version.
-        end: The expiry time or remaining TTL in milliseconds, or 0 for no expiry.
+        expiry: The expiry time or remaining TTL in milliseconds, or 0 for no expiry.
     """
     assert len(version) == VERSION_SIZE
-    assert 0 <= end <= EXPIRY_MAX
-    return version + end.to_bytes(6, "big") + bytes((flags, MESSAGEPACK)) + value
+    assert 0 <= expiry <= EXPIRY_MAX
+    return version + expiry.to_bytes(6, "big") + bytes((flags, MESSAGEPACK)) + value
 
 
 def tombstone(version: bytes, *, flags: int = 0) -> bytes:
     """Build a tombstone for a deleted or expired value."""
-    return pack_entry(version, end=0, flags=flags | TOMBSTONE, value=b"")
+    return pack_entry(version, expiry=0, flags=flags | TOMBSTONE, value=b"")
 
 
 def version_bytes(stamp: int, writer: int) -> bytes:
@@ -122,10 +122,10 @@ def renew_entry(entry: bytes, ballot: bytes) -> bytes:
 
 def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
     """Return `entry` with `ballot` as its version, inheriting the expiry of `before` if flagged."""
-    end, flags = entry[VERSION_SIZE:FLAGS_OFFSET], entry[FLAGS_OFFSET]
+    expiry, flags = entry[VERSION_SIZE:FLAGS_OFFSET], entry[FLAGS_OFFSET]
     if flags & KEEPS_EXPIRY and before is not None:
-        end = before[VERSION_SIZE:FLAGS_OFFSET]
-    return ballot + end + bytes((flags & ~KEEPS_EXPIRY,)) + entry[FLAGS_OFFSET + 1 :]
+        expiry = before[VERSION_SIZE:FLAGS_OFFSET]
+    return ballot + expiry + bytes((flags & ~KEEPS_EXPIRY,)) + entry[FLAGS_OFFSET + 1 :]
 
 
 def version_to_int(version: bytes) -> Version:

@@ -297,23 +297,23 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
         return RingCommandRejected(
             "LimitError",
             "count",
-            f"a ring has 1..{limits.RING_MEMBERS_MAX} members, not {len(members)}",
+            f"a ring must have 1 to {limits.RING_MEMBERS_MAX} members, got {len(members)}",
         )
     nodes = [member.node_id for member in members]
     if nodes != sorted({*nodes}):
-        return _bad_request("members sorted by node, each once")
+        return _bad_request("members sorted by node ID, without duplicates")
     proposed = {member.owner for member in members}
     if not all(is_valid_member(member) for member in members):
         return _bad_request(
-            f"members with a node, a boot, a weight of 1..{limits.RING_WEIGHT_MAX} "
-            f"and a zone of at most {limits.LABEL_LENGTH} bytes, with its region or none"
+            f"members with a node ID, a boot ID, a weight of 1 to {limits.RING_WEIGHT_MAX} "
+            f"and a zone of at most {limits.LABEL_LENGTH} bytes, whose region matches or is empty"
         )
     if any(owner in proposed for owner in command.decommissioned):
-        return _bad_request("gone owners that are not members")
+        return _bad_request("decommissioned owners that are not also members")
     if command.digest != digest(members, REPLICAS):
-        return _bad_request("the digest that this version of microos computes for the table")
+        return _bad_request("the placement digest that this version of microos computes")
     if any(owner in proposed for owner in state.decommissioned):
-        return _stale("a proposed member is known to be gone")
+        return _stale("a proposed member has been decommissioned")
     for member in members:
         incarnation, boot = state.newest.get(member.node_id, (member.incarnation, member.boot))
         if member.boot != boot and member.incarnation < incarnation:
@@ -437,7 +437,7 @@ def _decommission(
 def _pause(state: RingState, command: PauseRing, revision: Revision) -> RingTransition:
     if not 0 < len(command.reason) <= limits.LABEL_LENGTH:
         return RingTransition(
-            state, _bad_request(f"a reason of 1..{limits.LABEL_LENGTH} characters")
+            state, _bad_request(f"a reason of 1 to {limits.LABEL_LENGTH} characters")
         )
     if state.paused == command.reason:
         return RingTransition(state, _result(state))
@@ -580,7 +580,7 @@ def decode_state(data: bytes) -> RingState:
 
 def _unpack_replica_sets(data: bytes, owners: tuple[ReplicaOwner, ...]) -> tuple[ReplicaSet, ...]:
     if len(data) != SLOTS * _REPLICA_SET.size:
-        raise IndexError(f"{len(data)} bytes of rows")
+        raise IndexError(f"{len(data)} bytes of replica sets")
     replica_sets: dict[tuple[int, ...], ReplicaSet] = {}
     for indexes in _REPLICA_SET.iter_unpack(data):
         if indexes not in replica_sets:

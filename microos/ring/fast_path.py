@@ -115,7 +115,7 @@ class SlotRouteCache:
         self._context = context
         self._known: dict[int, SlotRoute | None] = {}
 
-    def of(self, slot: int) -> SlotRoute | None:
+    def for_slot(self, slot: int) -> SlotRoute | None:
         """Return the route, or None if the slot is not settled."""
         try:
             return self._known[slot]
@@ -323,7 +323,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         self, number: int, slot: int, name: bytes, *, consistency_one: bool, deadline: float
     ) -> bool:
         """Start a read, or return False if it needs the slow path. Takes about 1 µs."""
-        context, route = self._context, self._routes.of(slot)
+        context, route = self._context, self._routes.for_slot(slot)
         if route is None or deadline < context.now + self.response_timeout:
             return False
         is_owner = route.is_owner
@@ -463,7 +463,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         Args:
             entry: A wire-format entry without a version, whose TTL starts now.
         """
-        context, route = self._context, self._routes.of(slot)
+        context, route = self._context, self._routes.for_slot(slot)
         if route is None or deadline < context.now + self.response_timeout:
             return False
         if route.is_owner and slot not in context.replica.synced:
@@ -501,7 +501,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             write.pending -= 1
             write.needed -= counts
             if not write.needed:
-                route = self._routes.of(write.slot)
+                route = self._routes.for_slot(write.slot)
                 if route is None or positions[write.slot] > revision:
                     self._give_up(number, write)
                 else:

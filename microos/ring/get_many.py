@@ -52,7 +52,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         self._assignments, self._heads, self._entries = {}, {}, {}
         store, synced, now_ms = self.replica.store, self.replica.synced, int(now * 1000.0)
         for index, (slot, name) in enumerate(self.names):
-            route = self.routes.of(slot)
+            route = self.routes.for_slot(slot)
             if route is None:
                 continue
             needed = 1 if self.consistency_one else route.needed

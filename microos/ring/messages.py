@@ -381,7 +381,7 @@ def _check_versions(stamp: int, versions: Iterable[bytes]) -> None:
         if version >= too_high:
             raise RemoteProtocolError(
                 f"expected versions up to the sender's clock {stamp}, "
-                f"found {version[:VERSION_SIZE].hex()}"
+                f"got {version[:VERSION_SIZE].hex()}"
             )
 
 

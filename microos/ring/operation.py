@@ -31,7 +31,7 @@ from microos.ring.version_clock import VersionClock
 RETRY_BACKOFF = Backoff(0.02, 0.5)
 """The delay before retrying a request to an owner."""
 
-OWNERS_FULL = "some owners of the key have no memory left (delete other keys, or raise kv.memory)"
+OWNERS_FULL = "some of the key's owners are out of memory (delete other keys, or raise kv.memory)"
 
 NO_VOTES = QuorumTracker(())
 """A placeholder tally that ignores all owners, used while an operation is backing off."""
@@ -266,7 +266,7 @@ class RingOperation(msgspec.Struct, eq=False):
         ring, context = self.context.ring, self.context
         if not ring.replica_sets[self.slot]:
             return NoQuorumError(
-                "the key has no owners: expected a ring, found none yet; wait until the node "
+                "the key has no owners because the ring hasn't formed yet; wait until the node "
                 "is ready",
                 reason="replicas",
             )
@@ -279,14 +279,12 @@ class RingOperation(msgspec.Struct, eq=False):
             if o not in dead and o not in decommissioned
         ]
         if dead:
-            advice = (
-                "restart the dead nodes, or declare them gone (`microos ring force-remove NODE`)"
-            )
+            advice = "restart the dead nodes, or remove them (`microos ring force-remove NODE`)"
         elif silent:
             advice = "check these nodes and the network between them"
         else:
-            advice = "try again soon, because copies of the key are being replaced"
-        kinds = {"dead": dead, "without an answer": silent, "gone": decommissioned}
+            advice = "try again soon, because the key's replicas are being replaced"
+        kinds = {"dead": dead, "not responding": silent, "decommissioned": decommissioned}
         missing = "; ".join(
             f"{kind}: {', '.join(context.name_of(owner.node_id) for owner in found)}"
             for kind, found in kinds.items()
@@ -294,7 +292,7 @@ class RingOperation(msgspec.Struct, eq=False):
         )
         details = f" ({missing})" if missing else ""
         return NoQuorumError(
-            f"no majority of the {len(owners)} owners of slot {self.slot} has answered{details}; "
+            f"no majority of the {len(owners)} owners of slot {self.slot} has responded{details}; "
             f"{advice}",
             reason="replicas",
         )

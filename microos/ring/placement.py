@@ -70,7 +70,7 @@ class PlacementCache:
         self.last: tuple[object, PlacementTable] = None, ()
         """The most recent table, preceded by the arguments that produced it."""
 
-    def of(self, members: Sequence[RingMember]) -> list[tuple[int, ...]]:
+    def scores_for(self, members: Sequence[RingMember]) -> list[tuple[int, ...]]:
         """Return 1,024 scores for each member, and evict the cached scores of all other nodes.
 
         Scoring a new member takes about 0.1 ms per unit of weight.
@@ -117,7 +117,7 @@ def placement_table(
     arguments = replicas, [(m.node_id, m.weight, m.zone, m.region) for m in ordered]
     if cache.last[0] == arguments:
         return cache.last[1]
-    score = cache.of(ordered)
+    score = cache.scores_for(ordered)
     paths = [_path(member) for member in ordered]
     quota, per_slot_max = replica_quotas(ordered, replicas)
     replicas_cap = [ceil(quota[path] * _CAP) for path in paths]

@@ -123,14 +123,14 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _fail(self, now: float) -> None:
         if self.was_sent or self._is_in_flight() or self._is_late:
-            advice = "repeat the put with version="
+            advice = "retry the put with version="
             if self._is_late:
-                advice = "repeat the put without version= if the value is missing"
+                advice = "retry the put without version= if the value is missing"
             cause = f", because {OWNERS_FULL}" if self._full else ""
             self.context.finish(
                 self,
                 UncertainError(
-                    f"the write has {self.acks} acknowledgements, too few for success{cause}; it "
+                    f"the write got too few acknowledgments ({self.acks}){cause}; it "
                     f"may still take effect; read the key, or {advice}",
                     acks=self.acks,
                     version=version_to_int(version_of(self.entry)),

@@ -190,7 +190,7 @@ class Replica:
                 | WatchKeysRequest()
                 | PollKeysRequest()
             ):
-                raise AssertionError("the core answers this request itself")
+                raise AssertionError("StoreCore serves this request itself")
 
     def _respond(
         self, code: int, now: float, entry: bytes | None = None, promised: bytes = b""

@@ -72,7 +72,7 @@ class VersionClock:
             self._last = min(stamp, self._limit)
             if stamp > self._limit:
                 raise RemoteProtocolError(
-                    f"expected a clock up to {self._limit}, found {stamp}", reason="clock"
+                    f"expected a clock up to {self._limit}, got {stamp}", reason="clock"
                 )
             ahead = (stamp >> COUNTER_BITS) / 1000.0 - now
             if ahead > self._offset:

@@ -139,7 +139,7 @@ async def test_invalid_names_and_keys_are_rejected(app: App) -> None:
             with pytest.raises(LimitError, match="a key of the store has 1 to 1024 bytes, found"):
                 await operation(key)
         for other in (5, None, ("a", 1)):
-            message = f"a key must be str or bytes, found {type(other).__name__} {other!r}; convert"
+            message = f"a key must be str or bytes, got {type(other).__name__} {other!r}; convert"
             with pytest.raises(TypeError, match=re.escape(message)):
                 await operation(other)
         with pytest.raises(ValueError, match="cannot be encoded as UTF-8; pass bytes instead"):
@@ -160,7 +160,9 @@ async def test_invalid_options_are_rejected(app: App) -> None:
         await kv.force_remove("n3", timeout=wrong)
     with pytest.raises(TypeError, match="a version must be an int, found str '9'"):
         await things.put("k", 1, if_version=wrong)
-    with pytest.raises(TypeError, match="expected a list of keys, found '9'; use get for one key"):
+    with pytest.raises(
+        TypeError, match="expected a list of keys, got '9'; use get\\(\\) for a single key"
+    ):
         await things.get_many(wrong)
     with pytest.raises(TypeError, match="a bucket name must be a str, got int 5"):
         kv.bucket(cast(Any, 5))

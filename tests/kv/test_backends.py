@@ -217,7 +217,9 @@ def test_buckets_work_in_asyncio_and_in_threads() -> None:
     assert counters.update("k", lambda value: value // 2, initial=0) == 100
     assert list(counters.scan()) == [("k", 100)]
     assert next(counters.watch("k")).value == 100
-    with pytest.raises(ValueError, match="a bucket name on a server has no colon"):
+    with pytest.raises(
+        ValueError, match="a bucket name on an external server can't contain a colon"
+    ):
         buckets.bucket("a:b")
 
 

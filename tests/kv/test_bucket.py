@@ -247,7 +247,7 @@ async def test_without_a_ring_operations_fail_for_lack_of_a_quorum() -> None:
     things = Local(formed=False).bucket()
 
     for attempt in (things.get("k"), things.put("k", 1), things.put("k", 1, if_absent=True)):
-        with pytest.raises(NoQuorumError, match="found none yet") as refused:
+        with pytest.raises(NoQuorumError, match="hasn't formed yet") as refused:
             await attempt
         assert refused.value.reason == "replicas"
 

@@ -311,7 +311,7 @@ def test_operations_of_one_turn_travel_together_and_large_values_one_by_one() ->
         refused: list[str] = []
 
         async def fail(key: str) -> None:
-            with pytest.raises(NoQuorumError, match=r"(dead|without an answer): n[12]\b"):
+            with pytest.raises(NoQuorumError, match=r"(dead|not responding): n[12]\b"):
                 await things.get(key, timeout=1.0)
             refused.append(key)
 

@@ -99,7 +99,7 @@ async def test_all_processes_of_a_dead_node_are_declared_gone(name: str) -> None
 async def test_an_alive_or_suspect_node_is_refused(name: str) -> None:
     kernel = FakeKernel()
 
-    with pytest.raises(RejectedError, match=f"node '{name}' is alive and cannot be declared gone"):
+    with pytest.raises(RejectedError, match=f"node '{name}' is alive and cannot be force-removed"):
         await kv_on(kernel).force_remove(name)
 
     assert kernel.submitted == []

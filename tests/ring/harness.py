@@ -199,4 +199,4 @@ def asks_for_clock(ask: SendRingRequest) -> bool:
 
 
 def entry(stamp: int, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> bytes:
-    return pack_entry(version_bytes(stamp, 1), end=left, flags=flags, value=data)
+    return pack_entry(version_bytes(stamp, 1), expiry=left, flags=flags, value=data)

@@ -445,7 +445,7 @@ class Simulation:
     def leftovers(self) -> list[str]:
         """Return the names of collections that still contain work; none some time after the last
         operation."""
-        core_names = ("_operations", "_asked", "_queues", "_handles", "_handovers")
+        core_names = ("_operations", "_outstanding", "_queues", "_handles", "_handovers")
         anti_entropy_names = (
             "_comparing",
             "_busy_slots",

@@ -141,7 +141,7 @@ class Harness:
 
 
 def value(version: bytes, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> bytes:
-    return pack_entry(version, end=left, flags=flags, value=data)
+    return pack_entry(version, expiry=left, flags=flags, value=data)
 
 
 def compared(*equal: int, different: tuple[int, ...] = (), unsynced: tuple[int, ...] = ()) -> Any:

@@ -44,7 +44,7 @@ few_versions = st.sampled_from(
 ends = st.just(0) | st.integers(1, 10_000_000)
 flags = st.sampled_from([0, TOMBSTONE, CONDITIONAL, TOMBSTONE | CONDITIONAL])
 entries = st.builds(
-    lambda version, end, flag, value: pack_entry(version, end=end, flags=flag, value=value),
+    lambda version, end, flag, value: pack_entry(version, expiry=end, flags=flag, value=value),
     few_versions,
     ends,
     flags,
@@ -53,7 +53,9 @@ entries = st.builds(
 
 
 def test_layout_is_as_documented() -> None:
-    entry = pack_entry(version_bytes(0x0102, 0x0304), end=0x0506, flags=CONDITIONAL, value=b"value")
+    entry = pack_entry(
+        version_bytes(0x0102, 0x0304), expiry=0x0506, flags=CONDITIONAL, value=b"value"
+    )
 
     assert entry.hex(" ", 1) == (
         "00 00 00 00 00 00 01 02 00 00 00 00 00 00 03 04 00 00 00 00 05 06 02 01 76 61 6c 75 65"
@@ -79,7 +81,7 @@ def test_renewed_entry_has_the_ballot_and_shows_its_original_version(
 @given(stamps, writers, ends, flags, st.binary(max_size=100))
 def test_fields_round_trip(stamp: int, writer: int, end: int, flag: int, value: bytes) -> None:
     version = version_bytes(stamp, writer)
-    entry = pack_entry(version, end=end, flags=flag, value=value)
+    entry = pack_entry(version, expiry=end, flags=flag, value=value)
 
     assert len(entry) == HEADER_SIZE + len(value)
     assert (version_of(entry), stamp_of(entry), expiry_of(entry)) == (version, stamp, end)
@@ -113,12 +115,12 @@ def test_is_newer_is_a_total_order(a: bytes, b: bytes, c: bytes) -> None:
 
 
 def test_at_equal_versions_a_tombstone_wins() -> None:
-    value = pack_entry(version_bytes(5, 1), end=0, flags=0, value=b"v")
+    value = pack_entry(version_bytes(5, 1), expiry=0, flags=0, value=b"v")
     dead = tombstone(version_bytes(5, 1))
 
     assert is_newer(dead, value)
     assert not is_newer(value, dead)
-    assert is_newer(pack_entry(version_bytes(5, 2), end=0, flags=0, value=b"v"), dead)
+    assert is_newer(pack_entry(version_bytes(5, 2), expiry=0, flags=0, value=b"v"), dead)
 
 
 @given(entries, st.integers(0, 20_000_000))
@@ -145,7 +147,7 @@ def test_time_to_live_survives_any_number_of_hops_between_clocks(
     left: int, begun: int, hops: list[tuple[int, int]]
 ) -> None:
     """Each hop stores the entry for a while, and the clocks differ by any amount."""
-    entry = from_wire(pack_entry(version_bytes(1, 1), end=left, flags=0, value=b"v"), begun)
+    entry = from_wire(pack_entry(version_bytes(1, 1), expiry=left, flags=0, value=b"v"), begun)
     clock, spent = begun, 0
     for other, stay in hops:
         clock, spent = clock + stay, spent + stay
@@ -160,14 +162,14 @@ def test_time_to_live_survives_any_number_of_hops_between_clocks(
 
 
 def test_entry_without_expiry_is_sent_unchanged() -> None:
-    entry = pack_entry(version_bytes(1, 1), end=0, flags=0, value=b"v")
+    entry = pack_entry(version_bytes(1, 1), expiry=0, flags=0, value=b"v")
 
     assert from_wire(entry, 5) is entry
     assert to_wire(entry, 5) is entry
 
 
 def test_expiry_is_limited_to_the_largest_value_of_the_field() -> None:
-    entry = pack_entry(version_bytes(1, 1), end=EXPIRY_MAX, flags=0, value=b"v")
+    entry = pack_entry(version_bytes(1, 1), expiry=EXPIRY_MAX, flags=0, value=b"v")
 
     assert expiry_of(from_wire(entry, 1000)) == EXPIRY_MAX
 

@@ -328,7 +328,7 @@ steps = st.lists(
         st.tuples(st.just("propose"), groups, st.lists(owners, max_size=2).map(tuple)),
         st.tuples(st.just("propose"), groups, st.just(())),
         st.tuples(st.just("settle"), some_slots, st.integers(0, 2)),
-        st.tuples(st.just("gone"), st.lists(owners, max_size=2).map(tuple), st.none()),
+        st.tuples(st.just("decommissioned"), st.lists(owners, max_size=2).map(tuple), st.none()),
         st.tuples(st.just("pause"), st.booleans(), st.none()),
     ),
     max_size=14,
@@ -341,7 +341,7 @@ def command_of(step: tuple[str, object, object], state: RingState) -> RingComman
             return proposal(state.number + 1, names, gone)
         case ("settle", bytes(slots), int(age)):
             return SettleSlots(slots, Revision(state.revision - age))
-        case ("gone", tuple(gone), None):
+        case ("decommissioned", tuple(gone), None):
             return DecommissionOwners(gone)
         case ("pause", bool(on), None):
             return PauseRing("operator") if on else ResumeRing()
@@ -396,7 +396,7 @@ def test_living_boot_is_never_proven_dead(steps: list[tuple[str, object, object]
     log = Log()
     highest: dict[NodeId, int] = {}
     for step in steps:
-        if step[0] == "gone":
+        if step[0] == "decommissioned":
             continue  # An operator may be wrong.
         if step[0] == "propose":
             step = (step[0], step[1], ())
@@ -419,7 +419,7 @@ def test_states_that_differ_in_anything_differ_in_their_bytes() -> None:
         "current": state.next,
         "next": state.current,
         "positions": (Revision(1),) * SLOTS,
-        "gone": {},
+        "decommissioned": {},
         "newest": {NodeId("a"): (Incarnation(7), BootId(1))},
         "paused": "operator",
     }

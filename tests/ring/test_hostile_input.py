@@ -101,7 +101,7 @@ def _use(rng: random.Random, harness: Harness) -> None:
 
 def test_a_version_above_the_clock_of_its_sender_is_refused() -> None:
     harness = Harness()
-    invented = pack_entry(b"\xff" * 16, end=0, flags=0, value=b"v")
+    invented = pack_entry(b"\xff" * 16, expiry=0, flags=0, value=b"v")
     request = MultiWriteRequest(
         harness.core.me.boot, 1, harness.core.stamp(), ((harness.slot, NAME, invented),)
     )

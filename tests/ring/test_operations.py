@@ -577,7 +577,7 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
         1,
         harness.slot,
         NAME,
-        pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"v"),
+        pack_entry(NO_VERSION, expiry=0, flags=CONDITIONAL, value=b"v"),
         NO_VERSION,
         500,
     )
@@ -602,7 +602,7 @@ def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.Monk
         1,
         harness.slot,
         NAME,
-        pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"v"),
+        pack_entry(NO_VERSION, expiry=0, flags=CONDITIONAL, value=b"v"),
         NO_VERSION,
         500,
     )
@@ -621,7 +621,7 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
     origin = owner("b").node_id
 
     def send(number: int, flags: int, condition: bytes) -> CoordinateResponse:
-        entry = pack_entry(NO_VERSION, end=0, flags=CONDITIONAL | flags, value=b"")
+        entry = pack_entry(NO_VERSION, expiry=0, flags=CONDITIONAL | flags, value=b"")
         request = CoordinateRequest(
             1, 1, 1, harness.slot, NAME, entry, condition, 500, id=(origin, 1, number)
         )
@@ -659,7 +659,7 @@ def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
 
 def do(harness: Harness, name: str, *, write: bool = True, is_update: bool = False) -> None:
     """Let another node send a `CoordinateRequest` request. The handle is the number of its letter."""
-    entry = pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"w") if write else None
+    entry = pack_entry(NO_VERSION, expiry=0, flags=CONDITIONAL, value=b"w") if write else None
     request = CoordinateRequest(1, 1, 1, harness.slot, NAME, entry, NO_VERSION, 2000, is_update)
     assert harness.core.serve(request, owner(name).node_id, harness.now, ord(name)) is None
     harness.perform()

@@ -303,10 +303,10 @@ def test_digest_has_the_documented_format() -> None:
 
 def test_scores_of_former_members_are_dropped() -> None:
     kept = PlacementCache()
-    first = kept.of(members("abc"))
+    first = kept.scores_for(members("abc"))
 
-    again = kept.of(members("bc"))
-    returned = kept.of(members("abc"))
+    again = kept.scores_for(members("bc"))
+    returned = kept.scores_for(members("abc"))
 
     assert again[0] is first[1]
     assert returned == first and returned[0] is not first[0]

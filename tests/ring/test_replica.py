@@ -53,7 +53,7 @@ def ballot(stamp: int, writer: int = 1) -> bytes:
 
 
 def entry(stamp: int, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> bytes:
-    return pack_entry(ballot(stamp), end=left, flags=flags, value=data)
+    return pack_entry(ballot(stamp), expiry=left, flags=flags, value=data)
 
 
 class Copy:
@@ -477,6 +477,6 @@ def test_expired_entry_behaves_like_a_tombstone() -> None:
     copy.now += 1.0
 
     assert copy.read().entry == pack_entry(
-        ballot(5), end=0, flags=CONDITIONAL | TOMBSTONE, value=b""
+        ballot(5), expiry=0, flags=CONDITIONAL | TOMBSTONE, value=b""
     )
     assert copy.write(from_wire(entry(4), 0)).code == ReplicaCode.NEWER_VERSION

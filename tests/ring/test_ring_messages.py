@@ -69,7 +69,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "after": st.binary(max_size=20),
     "code": st.integers(0, 127),
     "promised": st.just(b"") | versions,
-    "floor": st.just(b"") | versions,
+    "gc_watermark": st.just(b"") | versions,
     "equal": st.lists(slots, max_size=4).map(tuple),
     "different": st.lists(slots, max_size=4).map(tuple),
     "unsynced": st.lists(slots, max_size=4).map(tuple),

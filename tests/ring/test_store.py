@@ -30,7 +30,7 @@ moments = st.integers(0, 50)
 
 
 def value(stamp: int, data: bytes = b"v", *, end: int = 0, flags: int = 0) -> bytes:
-    return pack_entry(version_bytes(stamp, 1), end=end, flags=flags, value=data)
+    return pack_entry(version_bytes(stamp, 1), expiry=end, flags=flags, value=data)
 
 
 class StoreMachine(RuleBasedStateMachine):
@@ -261,7 +261,7 @@ def test_charge_covers_both_objects(name: bytes, data: bytes) -> None:
 def test_rounding_to_milliseconds_does_not_delay_expiry(end: int) -> None:
     """16.31 s are 16309.999999999998 ms: an entry put back would be due again, for ever."""
     store, name = EntryStore(1 << 20), name_of("b", b"k")
-    store.apply(1, name, pack_entry(version_bytes(5, 1), end=end, flags=0, value=b"x"))
+    store.apply(1, name, pack_entry(version_bytes(5, 1), expiry=end, flags=0, value=b"x"))
 
     assert store.expire(store.deadline) == 1
 

@@ -40,7 +40,7 @@ DAY = 86_400.0
 
 
 def value(ttl: int) -> bytes:
-    return pack_entry(version_bytes(1, 1), end=ttl * 1000, flags=0, value=b"")
+    return pack_entry(version_bytes(1, 1), expiry=ttl * 1000, flags=0, value=b"")
 
 
 class Peer:

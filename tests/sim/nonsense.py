@@ -127,7 +127,7 @@ def store_fields(
 
     def entry() -> bytes:
         return pack_entry(
-            version(), end=rng.choice([0, 5]), flags=rng.randrange(32), value=b"v" * 16
+            version(), expiry=rng.choice([0, 5]), flags=rng.randrange(32), value=b"v" * 16
         )
 
     def some() -> Sequence[bytes]:
@@ -149,7 +149,7 @@ def store_fields(
         "MultiReadRequest.names": lambda: tuple((slot, name) for name in names),
         "names": lambda: tuple((name, version()) for name in some()),
         "different": lambda: (slot,),
-        "floor": lambda: rng.choice([b"", version()]),
+        "gc_watermark": lambda: rng.choice([b"", version()]),
     }
 
 
