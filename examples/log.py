@@ -1,4 +1,4 @@
-"""Logs: lines with fields, which any node can read from all nodes."""
+"""Structured logging: attach fields to messages, and search the whole cluster's logs."""
 
 import asyncio
 
@@ -15,17 +15,17 @@ async def take(item: str) -> None:
 
 
 async def main() -> None:
-    log.setup()  # Lines for people, on standard error. `file=` adds a file for Elasticsearch.
+    log.setup()  # Log to standard error. Pass `file=` to write JSON as well.
     async with microos.aio.open(stock) as node:
         await node.wait_ready()
         with microos.span("checkout"), log.context(order="o-1"):
-            logger.info("checkout begins")
+            logger.info("checkout started")
             await node.call(take, "book")
-            logger.warning("the card is expired", card="4711")
+            logger.warning("card has expired", card="4711")
 
         (found,) = (await node.trace.search(text="checkout")).traces
         while len((read := await node.logs.read(trace=found.id)).lines) < 3:
-            pass  # New lines can be read after a moment.
+            pass  # Lines reach the buffer asynchronously, so poll until all three are there.
         for line in read.lines:
             print(line.level, line.text, line.fields)
 

@@ -1,4 +1,4 @@
-"""Metrics: counters and durations, added up over all nodes."""
+"""Metrics: counters and latency histograms, aggregated across the cluster."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ stock = microos.Service("stock")
 @stock.rpc
 async def take(item: str) -> None:
     if item == "vase":
-        raise ValueError("there are no vases")
+        raise ValueError("vases are out of stock")
     orders.labels("berlin").inc()
 
 
@@ -28,7 +28,7 @@ async def main() -> None:
         print("orders:", placed.value)
         calls = (await node.metrics.calls("stock")).endpoints["stock.take"]
         print("calls:", calls.success.count, "succeeded,", calls.error.count, "failed")
-        print(f"half of them took at most {calls.success.quantile(0.5) * 1000:.1f} ms")
+        print(f"median latency: {calls.success.quantile(0.5) * 1000:.1f} ms")
 
 
 if __name__ == "__main__":

@@ -1,21 +1,21 @@
-"""Health: a service checks what it needs, and gets no calls while the check fails."""
+"""Health checks: a service tests its dependencies, and callers avoid it while a check fails."""
 
 import asyncio
 
 import microos.aio
 
 stock = microos.Service("stock")
-database = {"answers": True}
+database = {"reachable": True}
 
 
 @stock.check(every=0.1)
-async def answers() -> None:
-    if not database["answers"]:
-        raise OSError("the database does not answer")
+async def database_connection() -> None:
+    if not database["reachable"]:
+        raise OSError("the database is unreachable")
 
 
-async def until(node: microos.Node, health: str) -> None:
-    """Wait until a node knows that the instance has this health."""
+async def wait_for_health(node: microos.Node, health: str) -> None:
+    """Wait until `node` sees the stock instance with the given health."""
     async with node.discovery.watch("stock") as states:
         async for instances in states:
             if [instance.health for instance in instances] == [health]:
@@ -25,13 +25,13 @@ async def until(node: microos.Node, health: str) -> None:
 
 async def main() -> None:
     async with microos.aio.open(stock) as a, microos.aio.open(seeds=[a.address]) as b:
-        await until(b, "passing")
-        database["answers"] = False
-        await until(b, "critical")
+        await wait_for_health(b, "passing")
+        database["reachable"] = False
+        await wait_for_health(b, "critical")
         for check in (await b.monitor.checks(service="stock")).checks:
             print(check.name, "on", check.node, "is", check.state, "-", check.note)
-        database["answers"] = True
-        await until(b, "passing")
+        database["reachable"] = True
+        await wait_for_health(b, "passing")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Traces: what happened for one request, on all nodes that took part."""
+"""Distributed tracing: follow one request across all the nodes that handle it."""
 
 import asyncio
 
@@ -25,7 +25,7 @@ async def main() -> None:
             await b.call(place, "book")
             span.event("paid")
 
-        found = await a.trace.search(text="checkout")  # Any node of the cluster can be asked.
+        found = await a.trace.search(text="checkout")  # Any node can search all traces.
         trace = await a.trace.read(found.traces[0].id)
         for row in span_tree(trace.spans):
             milliseconds = row.span.duration * 1000

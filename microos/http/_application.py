@@ -198,7 +198,7 @@ class SlowRequestThreads:
         """Run a function in a worker thread.
 
         Raises:
-            OverloadedError: If the queue is full, or no thread becomes available within `QUEUE_TIMEOUT`.
+            OverloadedError: If the queue is full, or no thread is free within `QUEUE_TIMEOUT`.
         """
         borrower, has_thread = object(), False
         if self._limiter.statistics().tasks_waiting < self._waiting:

@@ -104,7 +104,9 @@ class LogOutput:
         try:
             line = self._formatter.format(record)
         except Exception as error:
-            notice = _warning("cannot format a log record", logger=record.name, why=safe_str(error))
+            notice = _warning(
+                "cannot format a log record", logger=record.name, reason=safe_str(error)
+            )
             line = self._formatter.format(notice)
         return f"{line}\n".encode("utf-8", "backslashreplace")
 

@@ -83,7 +83,7 @@ class CheckFailed(msgspec.Struct, frozen=True):
 
     check: str
     state: str
-    why: str
+    reason: str
 
 
 class CheckPassed(msgspec.Struct, frozen=True):

@@ -80,7 +80,7 @@ class ExportFailed(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "export_failed")
 
     url: str
-    why: str
+    reason: str
 
 
 def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:

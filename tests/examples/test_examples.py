@@ -51,13 +51,17 @@ PRINTED = {
     "event": ["o-1: attempt 1", "o-1: attempt 2", "sent: 995", "in the log: mail.sent 995"],
     "kv": ["['book', 'cup', 'lamp', 'pen']", "a second write", "('bob', ['pen'])"],
     "metrics": ["failed: ", "orders: 3.0", "calls: 3 succeeded, 1 failed"],
-    "monitor": ["stock is critical", "the database does not answer", "stock is passing"],
+    "monitor": ["stock is critical", "the database is unreachable", "stock is passing"],
     "router": ["25% for 2.0: {", "100% for 2.0: {'2.0': 200}"],
     "rpc_calls": ["postponed o-1", "charging o-2", "refused o-3", "o-2: 19.95"],
     "streams": ["fourth sale", "loaded 750 cents", "20/20", "report is ready"],
     "sync": ["a writes with token", "b writes with token", "b does not wait: ", "a leads: True"],
     "trace": ["span checkout", "handler orders.place", "handler stock.take", "store update stock"],
-    "log": ["info checkout begins {'order': 'o-1'}", "info item taken", "warning the card is"],
+    "log": [
+        "info checkout started {'order': 'o-1'}",
+        "info item taken",
+        "warning card has expired",
+    ],
 }
 """Parts of what each example prints. The last one changes how the process logs."""
 
