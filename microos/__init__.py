@@ -10,8 +10,8 @@
     async with microos.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = await node.call(charge, "o-1", "4711", 995)
 
-Importing this package imports neither trio nor the node. Names that need them are loaded on
-first use (PEP 562). The command line and programs that only declare services start fast.
+Importing this package loads neither trio nor the node. Names that need them are imported on first
+use (PEP 562), so the command line and modules that only declare services start quickly.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from microos.errors import (
 )
 from microos.settings import Settings
 
-# No module inside the package imports `microos` itself, so these imports create no cycle.
+# Nothing inside the package imports `microos` itself, so these imports can't form a cycle.
 if TYPE_CHECKING:
     from microos._node.cached import cached
     from microos._node.node import Node, current_node

@@ -1,12 +1,11 @@
-"""`microos.open` for asyncio programs.
+"""The asyncio front end.
 
     async with microos.aio.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = await node.call(charge, "o-1", "4711", 995)
 
-The node has the same methods as that of `microos.open`. It runs in a thread of its own, so it
-stays alive while the application's event loop is busy, although it renews no leases until the loop
-responds again. `async def` handlers, middleware and the functions given to `update` run in that
-loop.
+The node has the same API as under trio. It runs in a dedicated thread, so it stays in the cluster
+while your event loop is busy, although it stops renewing leases until the loop responds again.
+`async def` handlers, middleware and `update` callbacks run in your event loop.
 """
 
 from __future__ import annotations
@@ -38,10 +37,30 @@ def open(
     observe: Callable[[str, object], None] | None = None,
     client: bool = False,
 ) -> AbstractAsyncContextManager[Node, None]:
-    """Run a node in this process while the returned block runs (`async with`).
+    """Return an async context manager that runs a node for an asyncio application.
 
-    Arguments and errors are those of `microos.open`. `observe` is called in the node's thread.
-    Cancelling the task again while the node hands over its data aborts the shutdown.
+    This is the asyncio counterpart of `microos.open`, which describes startup, shutdown and the
+    exceptions in detail. Cancelling the task shuts the node down gracefully; cancelling it again
+    during the data handover aborts the shutdown.
+
+    Args:
+        services: The services that this node provides.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. By default, `settings.seeds`
+            applies.
+        settings: The node's settings. Defaults to `Settings.load()`.
+        middleware: Middleware functions for the node's calls, outermost first. There are none by
+            default.
+        observe: An optional callback that receives the source and the object of every diagnostic
+            event. It runs in the node's thread and must not block.
+        client: If true, open the node in client mode. Defaults to false.
+
+    Raises:
+        SettingsError: If the settings are invalid.
+
+    Example:
+        >>> async with microos.aio.open(settings=microos.Settings.local(name="api-1")) as api:
+        ...     print(api.name)
+        api-1
     """
     open_node = opener(services, seeds, settings, middleware, observe, client)
 
@@ -50,5 +69,5 @@ def open(
         manager = open_node(lambda portal, threads: AsyncioBridge(portal, loop, threads))
         return NodeThread(manager, entered, done)
 
-    block = AsyncioBlock(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
+    block = AsyncioBlock(start, attrgetter("_for_application"), abort=Node.abort_shutdown)
     return cast(AbstractAsyncContextManager[Node, None], block)

@@ -1,11 +1,11 @@
-"""`microos.open` for programs with threads, such as Flask, Django and Celery.
+"""The blocking front end, for threaded applications such as Flask, Django and Celery.
 
     with microos.blocking.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = node.call(charge, "o-1", "4711", 995)
 
-The node has the same methods as that of `microos.open`, and each blocks the calling thread until
-its result is there. The node runs in a thread of its own. Handlers, middleware and the functions
-given to `update` run in worker threads.
+The node has the same methods as under trio, but they are thread-safe and block the calling thread
+until they complete. The node itself runs in a dedicated thread, while handlers, middleware and
+`update` callbacks run in worker threads.
 
 For type hints, import the blocking variants of the node's classes from here, such as
 `microos.blocking.Bucket` in place of `microos.kv.Bucket`.
@@ -45,17 +45,40 @@ def open(
     observe: Callable[[str, object], None] | None = None,
     client: bool = False,
 ) -> AbstractContextManager[Node, None]:
-    """Run a node in this process while the returned block runs (`with`).
+    """Return a context manager that runs a node for a threaded application.
 
-    Arguments and errors are those of `microos.open`. `observe` is called in the node's thread.
-    `KeyboardInterrupt` or `SystemExit` while the node hands over its data aborts the shutdown.
+    This is the blocking counterpart of `microos.open`, which describes startup, shutdown and the
+    exceptions in detail. A `KeyboardInterrupt` or `SystemExit` during the data handover aborts the
+    shutdown.
+
+    Args:
+        services: The services that this node provides.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. By default, `settings.seeds`
+            applies.
+        settings: The node's settings. Defaults to `Settings.load()`.
+        middleware: Middleware functions for the node's calls, outermost first. There are none by
+            default.
+        observe: An optional callback that receives the source and the object of every diagnostic
+            event. It runs in the node's thread and must not block.
+        client: If true, open the node in client mode. Defaults to false.
+
+    Raises:
+        SettingsError: If the settings are invalid.
+
+    Example:
+        >>> def main():
+        ...     with microos.blocking.open() as local:
+        ...         local.config.set("orders.limit", 10)
+        ...         return local.config.get("orders.limit")
+        >>> await asyncio.to_thread(main)
+        10
     """
     open_node = opener(services, seeds, settings, middleware, observe, client)
 
     def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
         return NodeThread(open_node(lambda portal, threads: threads), entered, done)
 
-    return ThreadBlock(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
+    return ThreadBlock(start, attrgetter("_for_application"), abort=Node.abort_shutdown)
 
 
 def lazy(
@@ -66,11 +89,25 @@ def lazy(
     observe: Callable[[str, object], None] | None = None,
     client: bool = False,
 ) -> LazyNode:
-    """Return a node that opens when it is first used, once in each process.
+    """Return a node that opens on first use, once in each process.
 
-    Use it as a global variable of programs that fork, such as gunicorn and Celery. The node stops
-    when the process ends, or by `close()`. Arguments and errors are those of `microos.open`. Wrong
-    settings are an error at once, all others when it opens.
+    Store it in a global variable when your server forks its workers, as gunicorn and Celery do. The
+    node stops when the process exits or when you call `close()`. Invalid settings are reported
+    immediately; the other exceptions of `microos.open` are raised on first use.
+
+    Args:
+        services: The services that this node provides.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. By default, `settings.seeds`
+            applies.
+        settings: The node's settings. Defaults to `Settings.load()`.
+        middleware: Middleware functions for the node's calls, outermost first. There are none by
+            default.
+        observe: An optional callback that receives the source and the object of every diagnostic
+            event. It runs in the node's thread and must not block.
+        client: If true, open the node in client mode. Defaults to false.
+
+    Raises:
+        SettingsError: If the settings are invalid.
     """
 
     def open_now() -> Any:
@@ -83,25 +120,25 @@ def lazy(
             client=client,
         )
 
-    open_now()  # Only checks the settings.
+    open_now()  # Validates the settings without starting a node.
     return LazyNode(open_now)
 
 
 def current_node() -> Any:
-    """Return the node of the running handler, else the only open node of the process.
+    """Return the node that is running the current handler, or else the process's only open node.
 
-    It blocks the calling thread, also if the node was opened with `microos.open` or
-    `microos.aio.open`. So use it in functions that run in threads, such as `def` endpoints of
-    FastAPI. If no node is open, it opens the one of `lazy`, provided that there is exactly one.
+    The result always has the blocking API, even if the node was opened with `microos.open` or
+    `microos.aio.open`, so use it in code that runs in a thread, such as a FastAPI `def` endpoint.
+    If no node is open and there is exactly one `lazy` node, that one is opened.
 
     Raises:
-        RuntimeError: No node is open, or more than one.
+        RuntimeError: If no node is open, or if several are.
     """
     return handle_of(_node.current_node())._for_threads
 
 
 def __getattr__(name: str) -> Any:
-    """Return a class such as `Bucket`, whose type stub here has blocking methods."""
+    """Resolve classes such as `Bucket`, which this module's stub declares with blocking methods."""
     for module in PUBLIC_MODULES if name[0].isupper() else ():
         package = import_module(f"microos.{module}")
         found = getattr(package, name) if name in package.__all__ else None
@@ -111,7 +148,20 @@ def __getattr__(name: str) -> Any:
 
 
 class LazyNode:
-    """The node of this process; opened when one of its attributes is first used."""
+    """A per-process proxy for a `Node`, which opens it on first attribute access.
+
+    Create one with `lazy`. It is thread-safe, and a forked child opens a node of its own.
+
+    Example:
+        >>> shared = microos.blocking.lazy()
+        >>> shared
+        <Node, not open yet>
+        >>> def view():
+        ...     return shared.config.set("orders.limit", 10)
+        >>> await asyncio.to_thread(view)
+        1
+        >>> await asyncio.to_thread(shared.close)
+    """
 
     def __init__(self, open_now: Callable[[], ThreadBlock]) -> None:
         self._open_now = open_now
@@ -123,9 +173,9 @@ class LazyNode:
         self._block: ThreadBlock | None = None
         self._node: Any = None
         self._latest: Any = None
-        """The node that was opened last, even if it is closing."""
+        """The most recently opened node, even while it is closing."""
         self._failure: Exception | None = None
-        """Why the last attempt to open it has failed."""
+        """The exception from the last attempt to open the node, if it failed."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -136,15 +186,15 @@ class LazyNode:
         return ["close", *(n for n in (*Node.__annotations__, *dir(Node)) if n[0] != "_")]
 
     def _opened(self) -> Any:
-        """Return the node; open it if necessary."""
+        """Return the node, opening it first if necessary."""
         known = self._failure
         with self._lock:
             if self._failure is not None and self._failure is not known:
-                raise self._failure  # Another thread has just tried the same.
+                raise self._failure  # Another thread tried and failed while we waited.
             if self._node is not None and self._node._bridge._portal.has_ended:
                 block, self._block, self._node = self._block, None, None
                 assert block is not None
-                block.__exit__(None, None, None)  # Raises the error that has stopped the node.
+                block.__exit__(None, None, None)  # Re-raises whatever stopped the node.
             if self._node is None:
                 try:
                     block = self._open_now()
@@ -153,10 +203,10 @@ class LazyNode:
                     self._failure = error
                     raise
                 self._block, self._failure = block, None
-            return self._node  # `close` may set it to None from now on.
+            return self._node  # Read under the lock, because `close` resets it.
 
     def close(self) -> None:
-        """Stop the node of this process, if it is open. It opens again at its next use."""
+        """Stop this process's node if it is open. The next use opens it again."""
         with self._lock:
             block, self._block, self._node = self._block, None, None
         if block is not None:
@@ -172,7 +222,7 @@ class LazyNode:
 
 
 def _forget_all() -> None:
-    """Forget the nodes of the parent process: their threads do not exist in this one."""
+    """Discard the parent's nodes after a fork, because their threads don't exist in the child."""
     for node in lazy_nodes:
         node._forget()
 

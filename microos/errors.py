@@ -1,30 +1,30 @@
-"""All errors of microos, grouped by what the caller can do next.
+"""The exception hierarchy, organized by what the caller can do next.
 
     MicroosError
-    ├── UnavailableError      nothing happened; it is safe to try again, later or elsewhere
-    │   ├── NoMemberError         no instance of the service is usable
-    │   ├── NoQuorumError         too few voters or replicas answered
-    │   ├── OverloadedError       too many requests are waiting or running
+    ├── UnavailableError      nothing happened; it is safe to retry, later or elsewhere
+    │   ├── NoMemberError         the service has no usable instance
+    │   ├── NoQuorumError         too few voters or replicas responded
+    │   ├── OverloadedError       too many requests are queued or running
     │   └── CircuitOpenError      the circuit breaker is open
-    ├── UncertainError        it may have happened; retry only idempotent operations
-    ├── RejectedError         the request was refused; trying again will not help
-    │   ├── UnauthorizedError     the caller is unknown or not allowed
+    ├── UncertainError        the outcome is unknown; retry only idempotent operations
+    ├── RejectedError         the request was rejected; retrying won't help
+    │   ├── UnauthorizedError     authentication or authorization failed
     │   ├── ConflictError         the value or document has changed since it was read
-    │   └── LimitError            too large, too many or too long
-    ├── RemoteError           the handler started and failed; `__cause__` may say why
-    ├── LeaseLostError        the lock was lost before its block ended
-    ├── ProtocolError         the protocol was broken
+    │   └── LimitError            a size, count or quota limit was exceeded
+    ├── RemoteError           the handler ran and failed; `__cause__` may say why
+    ├── LeaseLostError        the lock was lost before its block exited
+    ├── ProtocolError         a protocol violation
     │   ├── RemoteProtocolError   by another node
-    │   └── LocalProtocolError    by this node: a bug in microos
-    ├── StorageError          the node's files cannot be used
+    │   └── LocalProtocolError    by this node, which is a bug in microos
+    ├── StorageError          the node's files are unusable
     ├── ShutdownError         the node stopped before it had handed over its data
-    └── SettingsError         wrong settings; reports all of them before any socket opens
+    └── SettingsError         invalid settings, all reported before any socket is opened
 
-The first three are the whole retry policy. FoundationDB groups its errors the same way: by
-whether to retry and whether the change may have been committed.
+The first three branches are all that a retry policy needs. FoundationDB classifies its errors in
+the same way, by whether they are retryable and whether the change may have been committed.
 
-Every error has a `reason`, one of a fixed set of words per class, and further facts as fields.
-A message names the subject, says what is wrong and what to do about it, on one line.
+Every error has a machine-readable `reason`, drawn from a fixed set for each class, and further
+details in `facts`. Its message is a single line that names the subject, the problem and the remedy.
 """
 
 from __future__ import annotations
@@ -58,13 +58,26 @@ __all__ = [
 
 
 class MicroosError(Exception):
-    """Base class of all errors that microos raises on purpose."""
+    """The base class of all microos exceptions.
+
+    Args:
+        message: A human-readable description. Empty by default.
+        reason: A machine-readable code. Defaults to the class's `reason`.
+        facts: Any further details, which are stored in `facts`.
+
+    Example:
+        >>> try:
+        ...     await node.call("billing.charge", timeout=0.1)
+        ... except microos.MicroosError as error:
+        ...     print(type(error).__name__, error.reason)
+        NoMemberError unknown_service
+    """
 
     reason: str = ""
-    """One of a fixed set of words. The docstring of each class lists them."""
+    """A machine-readable code. Each subclass documents its possible values."""
 
     facts: dict[str, object]
-    """Further details, by name."""
+    """Structured details about the error, by name."""
 
     _load: object = None
     """The load that the callee reported with the error (`rpc.messages.Load`), if any."""
@@ -89,134 +102,314 @@ class MicroosError(Exception):
 
 
 class UnavailableError(MicroosError):
-    """Nothing happened; try again.
+    """The operation had no effect, so it is safe to retry.
 
-    `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `bind`, `storage`.
+    `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `bind` or
+    `storage`, unless a subclass defines its own.
+
+    Example:
+        >>> try:
+        ...     offers = await node.call("offers.list", timeout=0.1)
+        ... except microos.UnavailableError:
+        ...     offers = []
+        >>> offers
+        []
     """
 
     reason = "deadline"
 
 
 class NoMemberError(UnavailableError):
-    """No usable instance of a service. `unknown_service`, `none_usable`."""
+    """The service has no usable instance.
+
+    `reason` is `unknown_service` if the service has never been seen, and otherwise `none_usable`.
+
+    Example:
+        >>> try:
+        ...     await node.call("billing.charge", timeout=0.1)
+        ... except microos.NoMemberError as error:
+        ...     print(error.reason)
+        unknown_service
+    """
 
     reason = "unknown_service"
 
 
 class NoQuorumError(UnavailableError):
-    """Too few nodes answered to form a quorum. `voters`, `replicas`."""
+    """Too few nodes responded to form a quorum.
+
+    `reason` is `voters` for the Raft log and `replicas` for the key-value store.
+
+    Example:
+        >>> try:
+        ...     limit = (await node.config.read_latest("orders.limit")).value
+        ... except microos.NoQuorumError:
+        ...     limit = node.config.get("orders.limit")  # Fall back to the local replica.
+    """
 
     reason = "voters"
 
 
 class OverloadedError(UnavailableError):
-    """The node or the callee has too much to do; slow down.
+    """This node or the callee is overloaded. Back off before you retry.
 
-    `queue_full`, `pending`, `rate_limit`, `shed`.
+    `reason` is `queue_full`, `pending`, `rate_limit` or `shed`.
+
+    Example:
+        >>> async def recommendations(user):
+        ...     try:
+        ...         return await node.call("offers.recommend", user)
+        ...     except microos.OverloadedError:
+        ...         return []  # Degrade rather than add to the load.
     """
 
     reason = "queue_full"
 
 
 class CircuitOpenError(UnavailableError):
-    """The circuit breakers of all instances are open. `open`."""
+    """The call failed fast because every instance's circuit breaker is open.
+
+    `reason` is always `open`.
+
+    Example:
+        >>> async def shipping_estimate(order):
+        ...     try:
+        ...         return await node.call("shipping.estimate", order)
+        ...     except microos.CircuitOpenError:
+        ...         return "3 to 5 days"
+    """
 
     reason = "open"
 
 
 class UncertainError(MicroosError):
-    """The request was sent but not answered, so it may have happened.
+    """The request was sent but no response arrived, so it may or may not have taken effect.
 
-    `deadline`, `connection_lost`, `interrupted`.
+    Retry only if the operation is idempotent. `reason` is `deadline`, `connection_lost` or
+    `interrupted`.
+
+    Example:
+        >>> async def pay(order):
+        ...     try:
+        ...         return await node.call("billing.charge", order)
+        ...     except microos.UncertainError:
+        ...         return await node.call("billing.status", order)  # Don't charge twice.
     """
 
     reason = "deadline"
 
 
 class RejectedError(MicroosError):
-    """The request was rejected. `bad_request`, `unknown_endpoint`, `cluster`, `version`.
+    """The request was rejected, and retrying it unchanged won't help.
 
-    Durable buckets add `no_data_dir` and `bucket_kind`.
+    `reason` is `bad_request`, `unknown_endpoint`, `cluster` or `version`; durable buckets also use
+    `no_data_dir` and `bucket_kind`.
 
-    Raise it, or a subclass of your own, from a handler to reject a call. A subclass arrives with
-    its attributes if the caller has imported it, and otherwise as its nearest imported base class.
+    To reject a call, raise this class or your own subclass from a handler. The caller receives the
+    subclass with its attributes if it has imported it, and otherwise the nearest base class that it
+    has imported.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def take(item: str) -> None:
+        ...     raise microos.RejectedError(f"{item} is sold out", reason="sold_out")
+        >>> try:
+        ...     await node.call(take, "book")
+        ... except microos.RejectedError as error:
+        ...     print(error.reason)
+        sold_out
     """
 
     reason = "bad_request"
 
 
 class UnauthorizedError(RejectedError):
-    """The caller is unknown or not allowed.
+    """The caller could not be authenticated, or is not authorized to do this.
 
-    `unauthenticated`, `forbidden`, `no_token`, and those of OAuth 2: `invalid_client`,
-    `invalid_grant`, `invalid_scope`, `unauthorized_client`.
+    `reason` is `unauthenticated`, `forbidden` or `no_token`, or one of the OAuth 2 error codes
+    `invalid_client`, `invalid_grant`, `invalid_scope` and `unauthorized_client`.
+
+    Example:
+        >>> payroll = microos.Service("payroll")
+        >>> @payroll.rpc(scope="payroll:read")
+        ... async def total() -> int:
+        ...     return 0
+        >>> try:
+        ...     await node.call(total)
+        ... except microos.UnauthorizedError as error:
+        ...     print(error.reason)
+        unauthenticated
     """
 
     reason = "forbidden"
 
 
 class ConflictError(RejectedError):
-    """The value or document is not in the required version. `version`, `exists`, `absent`."""
+    """A conditional write failed because the value or document is not at the expected version.
+
+    `reason` is `version`, `exists` or `absent`.
+
+    Example:
+        >>> version = await node.config.set("orders.limit", 10)
+        >>> _ = await node.config.set("orders.limit", 20)
+        >>> try:
+        ...     await node.config.set("orders.limit", 30, if_version=version)
+        ... except microos.ConflictError as error:
+        ...     print(error.reason)
+        version
+    """
 
     reason = "version"
 
 
 class LimitError(RejectedError):
-    """Too large, too many or too long. `size`, `quota`, `count`."""
+    """The request exceeds a limit.
+
+    `reason` is `size`, `quota` or `count`.
+
+    Example:
+        >>> try:
+        ...     await node.kv.bucket("files").put("video", bytes(2_000_000))
+        ... except microos.LimitError as error:
+        ...     print(error.reason)
+        size
+    """
 
     reason = "size"
 
 
 class RemoteError(MicroosError):
-    """The handler started and then failed, so it may have had side effects. `handler`.
+    """The handler ran and failed, so it may have had side effects.
 
-    If it failed with a microos error, such as that of a nested call or a lock, `__cause__` is a
-    copy of that error. The facts `type` and `id` name the exception and the callee's log record.
+    If it failed with a microos error, for example from a nested call or a lock, `__cause__` is a
+    copy of that error. `facts["type"]` names the original exception, and `facts["id"]` identifies
+    the callee's log record. `reason` is always `handler`.
+
+    Example:
+        >>> math = microos.Service("math")
+        >>> @math.rpc
+        ... async def divide(a: int, b: int) -> float:
+        ...     return a / b
+        >>> try:
+        ...     await node.call(divide, 1, 0)
+        ... except microos.RemoteError as error:
+        ...     print(error.facts["type"])
+        ZeroDivisionError
     """
 
     reason = "handler"
 
 
 class LeaseLostError(MicroosError):
-    """The lock was lost before its block ended. `expired`, `revoked`, `stopping`."""
+    """The lock was lost before its block exited, so another process may hold it by now.
+
+    `reason` is `expired`, `revoked` or `stopping`.
+
+    Example:
+        >>> try:
+        ...     async with node.sync.lock("nightly-report"):
+        ...         print("building the report")
+        ... except microos.LeaseLostError:
+        ...     print("another node will finish it")
+        building the report
+    """
 
     reason = "expired"
 
 
 class ProtocolError(MicroosError):
-    """Bytes or calls that break the protocol. `remote`, `local`."""
+    """The base class for protocol violations.
+
+    `reason` is `remote` or `local`, depending on which side is at fault.
+
+    Example:
+        >>> try:
+        ...     await node.config.set("orders.limit", 10)
+        ... except microos.ProtocolError as error:
+        ...     print(f"{error.reason} protocol violation: {error}")
+        1
+    """
 
 
 class RemoteProtocolError(ProtocolError):
-    """Another node broke the protocol."""
+    """Another node violated the protocol, for example by sending a malformed response.
+
+    Example:
+        >>> async def quote(item):
+        ...     try:
+        ...         return await node.call("prices.quote", item)
+        ...     except microos.RemoteProtocolError as error:
+        ...         print(f"prices sent an invalid response: {error}")
+    """
 
     reason = "remote"
 
 
 class LocalProtocolError(ProtocolError):
-    """This node broke the protocol: a bug in microos."""
+    """This node violated the protocol, which indicates a bug in microos.
+
+    Example:
+        >>> try:
+        ...     await node.config.set("orders.limit", 10)
+        ... except microos.errors.LocalProtocolError as error:
+        ...     print(f"please report this bug: {error}")
+        1
+    """
 
     reason = "local"
 
 
 class StorageError(MicroosError):
-    """The node's files cannot be used. `damaged`, `foreign`, `locked`, `full`, `failed`."""
+    """The node's files can't be read or written.
+
+    `reason` is `damaged`, `foreign`, `locked`, `full` or `failed`.
+
+    Example:
+        >>> async def main():
+        ...     settings = microos.Settings.load(data_dir="/var/lib/orders")
+        ...     try:
+        ...         async with microos.aio.open(settings=settings) as node:
+        ...             await node.wait_left()
+        ...     except microos.StorageError as error:
+        ...         raise SystemExit(f"cannot use the data directory: {error}")
+    """
 
     reason = "failed"
 
 
 class ShutdownError(MicroosError):
-    """The node stopped before it had handed its data to the nodes that remain.
+    """The node stopped before it had handed its data over to the remaining nodes.
 
-    `open()` raises it on exit. The message names the data at risk and the cause, and `reason` is
-    `stalled` (`shutdown.stall_timeout`), `timeout` (`shutdown.drain_timeout`) or `aborted`.
+    It is raised when the `open()` block exits. The message names the data at risk and the cause,
+    and `reason` is `stalled` (`shutdown.stall_timeout`), `timeout` (`shutdown.drain_timeout`) or
+    `aborted`.
+
+    Example:
+        >>> async def main():
+        ...     try:
+        ...         async with microos.aio.open() as node:
+        ...             await node.wait_left()
+        ...     except microos.errors.ShutdownError as error:
+        ...         raise SystemExit(f"incomplete handover ({error.reason}): {error}")
     """
 
     reason = "stalled"
 
 
 class SettingsError(MicroosError, ValueError):
-    """Wrong settings. The message has one line for each."""
+    """One or more settings are invalid. The message has a line for each.
+
+    Args:
+        errors: One validation error for each invalid setting.
+
+    Example:
+        >>> try:
+        ...     microos.Settings(ring={"weight": 0})
+        ... except microos.SettingsError as error:
+        ...     print(error.errors)
+        ('ring.weight: expected an integer >= 1 and <= 16, got 0',)
+    """
 
     reason = "settings"
 
@@ -227,7 +420,7 @@ class SettingsError(MicroosError, ValueError):
 
 
 def _causes(error: MicroosError) -> Iterator[MicroosError]:
-    """Yield an error and, if it is the failure of a handler, the errors that led to it."""
+    """Yield an error followed by the chain of nested handler failures that caused it."""
     seen: list[MicroosError] = []
     while not any(error is each for each in seen):  # Causes can form a cycle.
         seen.append(error)
@@ -238,7 +431,12 @@ def _causes(error: MicroosError) -> Iterator[MicroosError]:
 
 
 def root_cause(error: MicroosError) -> MicroosError:
-    """Return the error at the end of a chain of failed handlers; any other error is its own."""
+    """Return the original error behind a chain of nested `RemoteError`s.
+
+    Args:
+        error: Any microos error. It is returned unchanged unless it is a `RemoteError` that was
+            caused by another microos error.
+    """
     return [*_causes(error)][-1]
 
 

@@ -1,13 +1,13 @@
-"""The settings of one node. They are immutable and checked before any socket opens.
+"""A node's settings, which are immutable and validated before any socket is opened.
 
     preset  <  microos.toml  <  MICROOS_* environment  <  arguments          later wins
 
-The annotation of a field gives its type and range. The string below it describes it. Loading,
-checking, the commented TOML of `explain` and docs/settings.md all use these two.
+A field's annotation gives its type and range, and its docstring describes it. Loading, validation,
+the commented TOML from `explain` and docs/settings.md all derive from these two.
 
-A `Settings` object converts and checks each field when it is created. `validate` checks the
-relations between fields. `load` and `microos.open` call it, so settings can be changed in
-several steps before.
+Creating a `Settings` object converts and validates each field on its own. The constraints between
+fields are only checked by `validate`, which `load` and `microos.open` call, so you can build up
+settings in several steps.
 """
 
 import ipaddress
@@ -58,11 +58,11 @@ __all__ = [
 __dir__ = dir_of_exports(globals())
 
 _FILE = "microos.toml"
-"""Read from the working directory if it exists and no other file is given."""
+"""The default settings file, read from the working directory if it exists."""
 
 _PREFIX = "MICROOS_"
-_OTHER_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
-"""Environment variables of the command line. They are not settings."""
+_CLI_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
+"""Environment variables that belong to the command line rather than to the settings."""
 
 _DEFAULT_BIND = "127.0.0.1:0"
 _DEFAULT_CLUSTER = "local"
@@ -70,7 +70,7 @@ _SEEDS_MAX = 64
 _VOTERS_MAX = 5
 
 _Seconds = Annotated[float, Meta(gt=0.0, le=1e9)]
-_Pause = Annotated[float, Meta(ge=0.0, le=1e9)]
+_Delay = Annotated[float, Meta(ge=0.0, le=1e9)]
 _Wait = Annotated[float, Meta(ge=0.0)]
 _Factor = Annotated[float, Meta(gt=0.0, le=1000.0)]
 _TokenTtl = Annotated[float, Meta(ge=1.0, le=3600.0)]
@@ -78,8 +78,8 @@ _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Size = Annotated[int, Meta(ge=0, le=1 << 40)]
 _Number = Annotated[int, Meta(ge=1, le=1_000_000_000)]
-# Every network path carries the upper bound. A service summary and a user state (`_base/limits.py`)
-# must fit into the lower one.
+# The upper bound fits the MTU of common network paths. The lower bound leaves room for a service
+# summary and a user state (`_base/limits.py`).
 _DatagramSize = Annotated[int, Meta(ge=1200, le=1400)]
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
@@ -96,285 +96,400 @@ _Assignments = Annotated[tuple[_Assignment, ...] | None, SECRET]
 
 
 class GossipSettings(Section, frozen=True, kw_only=True):
-    """Membership and failure detection: SWIM with Lifeguard."""
+    """Membership and failure detection, using SWIM with the Lifeguard extensions.
+
+    Example:
+        >>> settings = microos.Settings.lan(gossip={"probe_interval": 2.0})
+        >>> settings.gossip.probe_interval
+        2.0
+    """
 
     probe_interval: _Seconds = 1.0
-    """Time between two probes [s], called T below. Lower detects failures sooner but sends more."""
+    """Seconds between probes, called T below. Lower values detect failures sooner but generate more
+    traffic.
+    """
 
     probe_timeout_min: _Seconds = 0.02
-    """Shortest wait for an ack [s]. While this node's event loop runs late, the longest applies."""
+    """The minimum probe timeout in seconds. While this node's event loop is lagging, the maximum
+    applies instead.
+    """
 
     probe_timeout_max: _Seconds = 0.5
-    """Longest wait for an ack before other members are asked to probe [s]. Must be below
-    `probe_interval`."""
+    """The maximum number of seconds to wait for an ack before probing indirectly. Must be less than
+    `probe_interval`.
+    """
 
     indirect_probes: _Count = 3
-    """Members asked to probe after a missing ack. Called k in SWIM."""
+    """The number of members asked to probe indirectly after a missed ack (k in the SWIM paper)."""
 
     verifiers: _Count = 6
-    """Members that probe a new suspect at once: its nearest predecessors."""
+    """The number of members that immediately probe a new suspect. They are its nearest
+    predecessors.
+    """
 
     suspicion_factor: _Factor = 4.0
-    """Shortest suspicion timeout = this × max(1, log10 n) × T, for n members. memberlist calls it
-    the suspicion multiplier."""
+    """Scales the minimum suspicion timeout, which is this × max(1, log10 n) × T for n members.
+    memberlist calls it the suspicion multiplier.
+    """
 
     refused_wait: _Seconds = 0.2
-    """Shortest time between the first refused connection and declaring a member dead because its
-    connections are refused [s]."""
+    """The minimum number of seconds between a member's first refused connection and declaring it
+    dead for refusing connections.
+    """
 
     retransmit_factor: _Number = 3
-    """Each node sends an update this × ceil(log2(n + 1)) times, for n members."""
+    """Each node transmits an update this × ceil(log2(n + 1)) times in a cluster of n members."""
 
-    eager_delay: _Pause = 0.002
-    """How long a new update waits for others before it is sent with them [s]."""
+    eager_delay: _Delay = 0.002
+    """Seconds that a new update is delayed so that it can be batched with others."""
 
     gossip_interval: _Seconds = 0.2
-    """Time between two transmissions of the same update [s]."""
+    """Seconds between retransmissions of an update."""
 
     gossip_fanout: _Number = 3
-    """Members that receive each transmission."""
+    """The number of members that each transmission is sent to."""
 
     full_sync_interval: _Seconds = 300.0
-    """Time between two exchanges of complete member tables [s]. They repair lost updates."""
+    """Seconds between full membership exchanges (anti-entropy), which repair lost updates."""
 
     exchange_timeout: _Seconds = 5.0
-    """Longest wait for an answer over TCP, such as a member table [s]."""
+    """Seconds to wait for a response over TCP, such as a member table."""
 
     reconnect_interval: _Seconds = 5.0
-    """Time between two attempts to reach a dead member or a silent seed [s]."""
+    """Seconds between attempts to reach a dead member or an unresponsive seed."""
 
     reconnect_timeout: _Seconds = 86_400.0
-    """How long members that died or left are remembered [s]."""
+    """Seconds for which dead and departed members stay in the member table."""
 
-    leave_timeout: _Pause = 1.0
-    """Longest wait for other members to notice that this node leaves [s]."""
+    leave_timeout: _Delay = 1.0
+    """Seconds that a leaving node waits for other members to notice its departure."""
 
     datagram_size: _DatagramSize = 1200
-    """Largest UDP payload sent [bytes]. Every IPv6 path carries 1,232."""
+    """The maximum UDP payload in bytes. Every IPv6 path can carry 1,232."""
 
 
 class RaftSettings(Section, frozen=True, kw_only=True):
-    """Consensus. The leader replicates the log that config, locks and the ring are built on."""
+    """Consensus: the replicated Raft log that config, locks and the ring are built on.
+
+    Example:
+        >>> settings = microos.Settings.lan(raft={"voters": 3, "learners": 2})
+        >>> settings.raft.log_replicas
+        5
+    """
 
     election_timeout_max: _Seconds = 1.0
-    """Upper bound of the election timeout [s], called E below. Each timeout is drawn from [E/2, E).
-    etcd draws from 1 to 2 s. The timeout is extended, at most eightfold, for disks whose sync takes
-    longer than E/8."""
+    """The upper bound of the election timeout in seconds, called E below. Each timeout is drawn
+    from [E/2, E); for comparison, etcd uses 1 to 2 seconds. The timeout is extended up to eightfold
+    on disks where fsync takes longer than E/8.
+    """
 
     heartbeat_interval: _Seconds = 0.125
-    """Time between two heartbeats of the leader [s]. At most E/8."""
+    """Seconds between the leader's heartbeats. Must be at most E/8."""
 
     append_entries_max: _Number = 4096
-    """Log entries per append message."""
+    """The maximum number of log entries per append request."""
 
     inflight_max: _Number = 256
-    """Unacknowledged append messages per follower."""
+    """The maximum number of unacknowledged append requests per follower."""
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
-    """Uncommitted log entries on the leader [bytes]. Beyond it, commands wait, and fail with
-    `OverloadedError` at their deadline."""
+    """The maximum size in bytes of the leader's uncommitted entries. Beyond it, commands wait, and
+    fail with `OverloadedError` if they reach their deadline.
+    """
 
     apply_bytes_max: _Number = 1024 * 1024
-    """Committed entries handed over to the state machines and not yet applied [bytes]."""
+    """The maximum size in bytes of the committed entries that are queued for the state machines."""
 
     snapshot_after_entries: _Number = 20_000
     """Take a snapshot after this many applied entries."""
 
     snapshot_after_bytes: _Number = 4 * 1024 * 1024
-    """Take a snapshot after this much log [bytes]."""
+    """Take a snapshot after the log has grown by this many bytes."""
 
     trailing_bytes: _Size = 8 * 1024 * 1024
-    """Log entries kept in memory after a snapshot, for slow followers [bytes]. A follower that
-    needs older entries receives the snapshot."""
+    """Bytes of log to keep in memory after a snapshot, so that slow followers can catch up. A
+    follower that lags further receives the snapshot instead.
+    """
 
     voters: int = 0
-    """Number of voters: 1, 3 or 5. 0 chooses by cluster size: 3 from three nodes, 5 from five."""
+    """The number of voters: 1, 3 or 5. With 0, the cluster uses 3 voters once it has three nodes,
+    and 5 once it has five.
+    """
 
     learners: _Number = 10
-    """Nodes that hold a copy of the log beside the voters. Each further node is an observer: it
-    follows one of them, can do the same, and takes the place of one that is lost. Lower leaves more
-    of the leader's time to commands."""
+    """The number of nodes that replicate the log without voting. Any further nodes are observers,
+    which stream the state from a replica, offer the same API, and replace replicas that are lost.
+    Fewer learners leave the leader more time for commands.
+    """
 
     observer: bool = False
-    """Whether this node always stays an observer, so that it never holds the log or votes. Unlike a
-    client, it owns keys of the store. Workers that share a directory set this automatically."""
+    """Whether this node always remains an observer, so that it never replicates the log or votes.
+    Unlike a client, it still stores keys for the KV store. Workers that share a data directory set
+    this automatically.
+    """
 
     dead_after: _Seconds = 30.0
-    """A voter that is dead or stopped is replaced after this time [s]. At least 10 E."""
+    """Seconds after which a dead or stopped voter is replaced. Must be at least 10 × E."""
 
-    quiet: _Pause = 2.0
-    """How long a seed looks for an existing cluster before it creates a new one [s]."""
+    quiet: _Delay = 2.0
+    """Seconds that a seed spends looking for an existing cluster before it bootstraps a new one."""
 
     evidence: bool = True
-    """Whether followers start an election at once if the leader's process is proven dead: its
-    connection broke and a new one was refused."""
+    """Whether followers start an election immediately on evidence that the leader's process has
+    died, namely that its connection broke and a new one was refused.
+    """
 
     @property
     def log_replicas(self) -> int:
-        """How many nodes hold a copy of the log."""
+        """The maximum number of nodes that replicate the log, counting voters and learners."""
         return (self.voters or _VOTERS_MAX) + self.learners
 
 
 class ConfigSettings(Section, frozen=True, kw_only=True):
-    """Values that this node reads beside the cluster's configuration."""
+    """Local configuration sources that this node layers with the cluster's config documents.
+
+    Example:
+        >>> settings = microos.Settings.lan(config={"files": ["defaults.toml"]})
+        >>> settings.config.files
+        ('defaults.toml',)
+    """
 
     files: tuple[str, ...] = ()
-    """TOML, JSON or YAML files that contain config documents. They are read again when they change.
-    Later files win, and the cluster's documents win over all of them. YAML needs the extra
-    `yaml`."""
+    """TOML, JSON or YAML files that contain config documents, which are reloaded when they change.
+    Later files override earlier ones, and the cluster's documents override them all. YAML requires
+    the `yaml` extra.
+    """
 
     url: _Url = ""
-    """URL of a JSON or TOML document of the same form. It wins over the files."""
+    """The URL of a JSON or TOML document with the same structure. It overrides the files."""
 
     url_interval: _Seconds = 30.0
-    """Time between two requests to `url` [s]."""
+    """Seconds between polls of `url`."""
 
     values: _Assignments = None
-    """Values that win over the cluster's, such as `orders.limits.per_minute=100`. The type given to
-    `config.value` decides how each is parsed; without one, it is JSON or else a string. Best set
-    with variables such as MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are not printed with the
-    settings, but `microos config get` prints them."""
+    """Assignments that override the cluster's values, such as `orders.limits.per_minute=100`. Each
+    is parsed as the type passed to `config.value`; without a type, it is parsed as JSON or else
+    taken as a string. They are usually set with variables such as
+    MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are redacted when settings are printed, but
+    `microos config get` shows them.
+    """
 
 
 class SyncSettings(Section, frozen=True, kw_only=True):
-    """Locks."""
+    """Distributed locks and sessions.
+
+    Example:
+        >>> settings = microos.Settings.lan(sync={"ttl": 30.0})
+        >>> settings.sync.ttl
+        30.0
+    """
 
     ttl: _Seconds = 15.0
-    """Default lifetime of a lock after its owner stops responding [s]. At least 2 E."""
+    """The default lock TTL: how many seconds a lock outlives an unresponsive holder. Must be at
+    least 2 × E.
+    """
 
     wait: _Wait = 15.0
-    """Default wait for a lock [s]. 0 tries once, inf waits forever."""
+    """The default number of seconds to wait for a lock. Use 0 to try once, or inf to wait
+    forever.
+    """
 
     command_ttl: _Seconds = 60.0
-    """Lifetime of a node's session for commands other than locks, after the node stops responding
-    [s]. At least 2 E."""
+    """The TTL in seconds of the session that a node uses for commands other than locks. Must be at
+    least 2 × E.
+    """
 
 
 class EventSettings(Section, frozen=True, kw_only=True):
-    """Durable events."""
+    """Durable events.
+
+    Example:
+        >>> settings = microos.Settings.lan(event={"platform": False})
+        >>> settings.event.platform
+        False
+    """
 
     platform: bool = True
-    """Whether this node publishes what happens in the cluster, such as `microos.member.died`."""
+    """Whether this node publishes platform events, such as `microos.member.died`."""
 
     backend: _Backend = ""
-    """URL of a Redis server that keeps the events, such as `redis://HOST:PORT/0`. Set the same one
-    on all nodes, also on clients. Empty: the log of the cluster keeps them. It needs the extra
-    `redis`. Never printed, because it may contain a password."""
+    """The URL of a Redis server to store events in, such as `redis://HOST:PORT/0`. It must be the
+    same on all nodes, including clients, and requires the `redis` extra. If empty, events are
+    stored in the Raft log. It is never printed, because it may contain a password.
+    """
 
 
 class AuthSettings(Section, frozen=True, kw_only=True):
-    """Accounts and tokens. They need the extra `auth` and a cluster secret."""
+    """Authentication with accounts and access tokens. Requires the `auth` extra and a cluster
+    secret.
+
+    Example:
+        >>> settings = microos.Settings.lan(auth={"client_id": "billing", "token_ttl": 300.0})
+        >>> settings.auth.token_ttl
+        300.0
+    """
 
     client_id: str = ""
-    """The account of this service. Its calls then carry a token, which is renewed by itself."""
+    """The service account that this node authenticates as. If it is set, outgoing calls carry an
+    access token, which is renewed automatically.
+    """
 
     client_secret: _Password = ""
-    """Its secret. Best set with MICROOS_AUTH__CLIENT_SECRET. Never printed."""
+    """The service account's secret, usually set with MICROOS_AUTH__CLIENT_SECRET. It is never
+    printed.
+    """
 
     scopes: tuple[str, ...] = ()
-    """The scopes of its token. Empty: all that the account has."""
+    """The scopes to request for the service account's token. If empty, it gets all of the
+    account's.
+    """
 
     token_ttl: _TokenTtl = 900.0
-    """Lifetime of an access token [s]. At most one hour."""
+    """The TTL in seconds of the access tokens that this node issues, up to one hour."""
 
     issuer: _Issuer = ""
     """The public URL of the OAuth server, such as `https://login.example.com`, including the path
-    it is mounted at. Required behind a proxy or load balancer; set the same one on all nodes and
-    clients. Empty: the URL at which each request arrives."""
+    it is mounted at. It is required behind a proxy or load balancer, and must be the same on all
+    nodes and clients. If empty, it is derived from each request's URL.
+    """
 
 
 class RingSettings(Section, frozen=True, kw_only=True):
-    """Which nodes own the keys of the store."""
+    """How the key-value store's keys are distributed across nodes.
+
+    Example:
+        >>> settings = microos.Settings.lan(ring={"zone": "eu/a", "weight": 2})
+        >>> settings.ring.zone
+        'eu/a'
+    """
 
     participate: bool = True
-    """Whether this node stores keys. If not, it only uses the store of the other nodes."""
+    """Whether this node stores keys. If false, it can still use the keys stored on other nodes."""
 
     weight: _Weight = 1
-    """Share of the keys that this node stores, relative to other nodes. 2 stores twice as many."""
+    """This node's relative share of the keys. A weight of 2 stores twice as many as a weight of
+    1.
+    """
 
     zone: str = ""
-    """Name of the rack, host or site that fails as a whole with this node. Copies of a key and
-    voters are placed in different zones. `eu/a` is a zone of the region `eu`. Copies and voters are
-    spread over regions first, and calls leave the region only if it has no usable instance."""
+    """This node's failure domain, such as a rack, host or availability zone. Voters and the
+    replicas of each key are placed in different zones. A name like `eu/a` denotes a zone in the
+    region `eu`; replicas and voters are spread across regions first, and calls leave their region
+    only if it has no usable instance.
+    """
 
     batch_window: _Seconds = 1.0
-    """How long a change of members waits for further changes, so that one ring epoch includes them
-    all [s]. Lower reacts sooner but moves keys more often."""
+    """Seconds to wait for further membership changes, so that they are batched into one ring epoch.
+    Lower values react sooner but move keys more often.
+    """
 
     batch_window_max: _Seconds = 2.0
-    """Longest such wait while changes continue, and shortest time between ring epochs [s]."""
+    """The maximum batching delay in seconds while changes keep arriving, which is also the minimum
+    interval between ring epochs.
+    """
 
     replace_after: _Seconds = 10.0
-    """The keys of a dead node are copied to other nodes after this time [s], or later while the
-    leader's own health is poor. Lower copies keys even after short outages. Higher leaves keys
-    with fewer copies for longer."""
+    """Seconds after which a dead node's keys are re-replicated to other nodes. It takes longer
+    while the leader itself is unhealthy. Lower values move data even after brief outages, and
+    higher values leave keys under-replicated for longer.
+    """
 
 
 class KvSettings(Section, frozen=True, kw_only=True):
-    """The replicated key-value store."""
+    """The replicated key-value store.
+
+    Example:
+        >>> settings = microos.Settings.lan(kv={"memory": 2**30})
+        >>> settings.kv.memory
+        1073741824
+    """
 
     timeout: _Seconds = 5.0
-    """Default timeout of an operation [s]."""
+    """The default timeout for an operation, in seconds."""
 
     memory: _Memory = 256 * 1024 * 1024
-    """Memory for the keys and tombstones stored on this node [bytes]. A put that needs more is
-    refused. A delete is refused only if the key has no value."""
+    """The memory limit in bytes for the keys and tombstones stored on this node. A put that would
+    exceed it is rejected; a delete is only rejected if the key has no value.
+    """
 
     durable_quota: _Quota = limits.KV_DURABLE_QUOTA
-    """Bytes that all durable buckets may use together, up to 128 MiB. Each key counts about 220
-    bytes in addition to its name and value. The Raft leader's value applies to the whole cluster,
-    so set it on every node that can vote. Lowering it never removes data."""
+    """The combined quota in bytes for all durable buckets, up to 128 MiB. Each key counts about 220
+    bytes on top of its name and value. The Raft leader's setting applies to the whole cluster, so
+    set it on every node that can vote. Lowering it never removes data.
+    """
 
     require_data_dir: bool = True
     """Whether durable buckets reject writes unless the voters have data directories. Turn it off
     only in tests, as `microos.testing` does."""
 
     compare_interval: _Seconds = 5.0
-    """Time between two comparisons with another owner of the same keys [s] (anti-entropy). Lower
-    repairs unread keys sooner. Each comparison sends 8 KiB."""
+    """Seconds between anti-entropy rounds, in which this node compares its keys with another
+    replica's. Lower values repair unread keys sooner. Each round sends 8 KiB.
+    """
 
     transfer_rate: _Rate = 32 * 1024 * 1024
-    """Speed at which this node copies keys from other nodes [bytes/s]. Lower leaves more of the
-    network to calls. Higher restores missing copies sooner."""
+    """The rate limit in bytes per second for fetching keys from other nodes. Lower values leave
+    more bandwidth for calls, and higher values restore missing replicas sooner.
+    """
 
     drop_grace: _Seconds = 10.0
-    """Shortest time for which keys are kept after this node has stopped owning them [s]. At least
-    2 `timeout`. Tombstones may be dropped earlier if they take far more memory than their share."""
+    """The minimum number of seconds that this node retains keys after it stops owning them. Must be
+    at least twice `timeout`. Tombstones may be dropped earlier if they use far more than their
+    share of memory.
+    """
 
     tombstone_window: _Seconds = 3600.0
-    """How long the tombstone of a deleted or expired key is kept [s], or less while tombstones take
-    more than a twentieth of `memory`. Lower saves memory. Higher preserves older writes that were
-    made at level `one` on the smaller side of a network partition."""
+    """Seconds for which the tombstone of a deleted or expired key is retained, or less while
+    tombstones use more than 5% of `memory`. Lower values save memory; higher values preserve older
+    writes made at consistency level `one` on the minority side of a network partition.
+    """
 
 
 class RpcSettings(Section, frozen=True, kw_only=True):
-    """Calls between services."""
+    """Remote procedure calls between services.
+
+    Example:
+        >>> settings = microos.Settings.lan(rpc={"timeout": 2.0})
+        >>> settings.rpc.timeout
+        2.0
+    """
 
     timeout: _Seconds = 5.0
-    """Default timeout of a call, if neither the caller nor the endpoint sets one [s]."""
+    """The default call timeout in seconds, used if neither the caller nor the endpoint sets one."""
 
     threads: _Number = 40
-    """Most `def` handlers that run at once, each in a thread. Further calls wait. Calls that
-    handlers make have as many threads again for each nesting depth, so they can't deadlock.
-    Handlers that take or yield a stream have separate pools of the same size."""
+    """The size of the thread pool for `def` handlers; further calls wait for a free thread. Each
+    nesting depth has a pool of this size, so that nested calls can't deadlock, and streaming
+    handlers have separate pools.
+    """
 
     idle: _Seconds = 300.0
-    """Longest time in which the reader of a stream may leave waiting items unread. The stream then
-    ends with an error [s]."""
+    """The idle timeout for streams, in seconds. A stream fails if its reader leaves items unread
+    for this long.
+    """
 
     remote_traceback: bool = False
-    """Whether the caller receives the traceback of a failed handler. Useful during development. It
-    reveals source code."""
+    """Whether callers receive the traceback of a failed handler. This is useful in development, but
+    reveals source code.
+    """
 
 
 class ShutdownSettings(Section, frozen=True, kw_only=True):
-    """Graceful shutdown."""
+    """Graceful shutdown.
 
-    grace_period: _Pause = 25.0
-    """Seconds that a stopping node waits for calls, event handlers, leader tasks and lock blocks,
-    all together. A lease whose code runs longer expires instead of being released."""
+    Example:
+        >>> settings = microos.Settings.lan(shutdown={"grace_period": 10.0, "drain_timeout": 60.0})
+        >>> settings.shutdown.drain_timeout
+        60.0
+    """
 
-    drain_timeout: _Pause | None = None
+    grace_period: _Delay = 25.0
+    """The total number of seconds that a stopping node waits for calls, event handlers, leader
+    tasks and lock blocks to finish. A lease whose code runs longer expires instead of being
+    released.
+    """
+
+    drain_timeout: _Delay | None = None
     """Maximum number of seconds that a stopping node spends handing its data to other nodes. By
     default there is no limit: it continues for as long as it makes progress."""
 
@@ -383,86 +498,114 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
 
 
 class TraceSettings(Section, frozen=True, kw_only=True):
-    """Traces of requests. All spans are recorded in memory. Few traces are stored and exported."""
+    """Distributed tracing. All spans are recorded in memory, and a sample is stored and exported.
+
+    Example:
+        >>> settings = microos.Settings.lan(trace={"sample": 0.1, "slow": 0.5})
+        >>> settings.trace.sample
+        0.1
+    """
 
     sample: _Fraction = 0.01
-    """Share of all requests whose trace is stored. 0: only failed and slow ones. 1: all."""
+    """The fraction of requests whose traces are stored. With 0, only failed and slow requests
+    are.
+    """
 
     slow: _Seconds = 1.0
-    """A trace is also stored if the request took this long [s]."""
+    """Traces of requests that take at least this many seconds are stored regardless of sampling."""
 
     rate: _Count = 2
-    """Most traces that a node stores per second, after the first ten. Each takes about 2 KB. 0: no
-    traces are stored."""
+    """The maximum number of traces that a node stores per second, after a burst of ten. Each takes
+    about 2 KB. Use 0 to store none.
+    """
 
     ttl: _Seconds = 3600.0
-    """How long a stored trace is kept [s]."""
+    """Seconds for which a stored trace is retained."""
 
     zipkin: _Url = ""
-    """URL of a Zipkin server that receives all stored traces, such as
-    `http://127.0.0.1:9411/api/v2/spans`. Set it on all nodes."""
+    """The URL of a Zipkin server to export stored traces to, such as
+    `http://127.0.0.1:9411/api/v2/spans`. Set it on all nodes.
+    """
 
     otlp: _Url = ""
-    """The same for an OpenTelemetry collector, such as `http://127.0.0.1:4318/v1/traces`. It needs
-    the extra `otel`."""
+    """The URL of an OpenTelemetry collector to export stored traces to, such as
+    `http://127.0.0.1:4318/v1/traces`. Set it on all nodes. It requires the `otel` extra.
+    """
 
 
 class Settings(Section, frozen=True, kw_only=True):
-    """All settings of one node. Presets: `local()`, `lan()`, `wan()`.
+    """The immutable settings of one node.
 
-    A section may be given as a mapping: `ring={"participate": False}`.
+    Use `load` to read them from a file and the environment, or start from one of the presets
+    `local`, `lan` and `wan`. Every field is an optional keyword argument, and a section can be
+    given as a mapping.
 
     Raises:
-        SettingsError: Lists every value that does not fit its field.
+        SettingsError: If any values are invalid for their fields. It lists all of them.
+
+    Example:
+        >>> settings = microos.Settings.local(name="orders-1", ring={"participate": False})
+        >>> settings.name, settings.ring.participate
+        ('orders-1', False)
     """
 
     name: str = ""
-    """Readable name of the node, unique among living members. Empty: `node-` and the first four
-    digits of the node's id. A client appends these digits to the name, because the workers of an
-    application share their settings."""
+    """The node's human-readable name, which must be unique among live members. If empty, it is
+    `node-` followed by the first four digits of the node ID. Clients always append those digits,
+    because an application's workers share their settings.
+    """
 
     bind: str = _DEFAULT_BIND
-    """IP address and port to listen on, for TCP and UDP. Port 0 picks a free one."""
+    """The IP address and port to listen on, for both TCP and UDP. Port 0 picks a free port."""
 
     advertise: str = ""
-    """IP address and port at which other nodes reach this one, if they differ from `bind`: behind
-    NAT, or with `bind` 0.0.0.0. Port 0 stands for the port of `bind`."""
+    """The IP address and port at which other nodes reach this one, if that differs from `bind`, as
+    it does behind NAT or when binding 0.0.0.0. Port 0 means the port of `bind`.
+    """
 
     seeds: tuple[str, ...] = ()
-    """HOST:PORT of some nodes of the cluster, the same list on every node. Empty: the node creates
-    a new cluster."""
+    """The HOST:PORT addresses of a few nodes in the cluster. Use the same list on every node. If it
+    is empty, the node bootstraps a new cluster.
+    """
 
     bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
-    """How a new cluster is created if none exists: by a majority of the seeds (`seeds`), by this
-    node alone (`solo`), or never by this node (`join`). `tokens`: by this node alone, and other
-    machines join with a `join_token`. They need no secret."""
+    """Who bootstraps a new cluster if none exists: a majority of the seeds (`seeds`), this node
+    alone (`solo`), or never this node (`join`). With `tokens`, this node bootstraps alone, and
+    other machines join with a `join_token` instead of a secret.
+    """
 
     cluster: str = _DEFAULT_CLUSTER
-    """Label of the cluster. Nodes with different labels ignore each other."""
+    """The cluster's label. Nodes with different labels ignore each other."""
 
     secret: _Secret = None
-    """The cluster secret, as printed by `microos keygen`. It encrypts and authenticates traffic.
-    Required unless `bind` is a loopback address. To change it, give several secrets separated by
-    commas: the first encrypts, all decrypt. Best set with MICROOS_SECRET. Never printed."""
+    """The cluster secret, which encrypts and authenticates all traffic. Generate it with `microos
+    keygen` and set it with MICROOS_SECRET. It is required unless `bind` is a loopback address, and
+    is never printed. To rotate it, list several secrets separated by commas: the first encrypts,
+    and all of them decrypt.
+    """
 
     join_token: _Secret = None
-    """A token of `microos cluster token`, with which this machine joins. It replaces `seeds`,
-    `cluster` and `secret`. Later starts with the same `data_dir` do not use it up again. Never
-    printed."""
+    """A join token from `microos cluster token`, which takes the place of `seeds`, `cluster` and
+    `secret`. Restarting with the same `data_dir` doesn't consume it again. It is never printed.
+    """
 
     client: bool = False
-    """Whether this node only uses the cluster: it stores no keys, never votes, keeps no log, and
-    members forget it when it stops. For scripts, and for services that use dedicated nodes.
-    `bootstrap`, `data_dir` and the port of `bind` have no effect."""
+    """Whether this node runs in client mode: it stores no keys, never votes and holds no log, and
+    members forget it as soon as it stops. Use it for scripts, and for services that rely on
+    dedicated nodes. `bootstrap`, `data_dir` and the port of `bind` are then ignored.
+    """
 
     data_dir: Path | None = None
-    """Directory for the node's identity, log and snapshots. Not set: the node keeps them in memory
-    and joins as a new node after each start. The workers of one application can share it; it is
-    then one member with one vote, which has `name` and the port of `bind`."""
+    """The directory for the node's identity, log and snapshots. If it is not set, they are kept in
+    memory and the node joins as a new member after each restart. An application's workers can share
+    the directory; together they form one member with one vote, which uses `name` and the port of
+    `bind`.
+    """
 
     leave_on_stop: bool = False
-    """Whether this node leaves the cluster for good at every stop, as `microos leave` does. For
-    machines that do not come back. A node without `data_dir` always does."""
+    """Whether this node is decommissioned whenever it stops, as if by `microos leave`. Use it for
+    ephemeral machines. A node without a `data_dir` always behaves this way.
+    """
 
     gossip: GossipSettings = GossipSettings()
     raft: RaftSettings = RaftSettings()
@@ -477,7 +620,7 @@ class Settings(Section, frozen=True, kw_only=True):
     trace: TraceSettings = TraceSettings()
 
     def __post_init__(self) -> None:
-        plain, sections = split_by_section(_checked(flatten(asdict(self), "")))
+        plain, sections = split_by_section(_convert_all(flatten(asdict(self), "")))
         for name, value in plain.items():
             force_setattr(self, name, value)
         for name, kind in _SECTIONS.items():
@@ -485,17 +628,29 @@ class Settings(Section, frozen=True, kw_only=True):
 
     @classmethod
     def local(cls, **changes: Any) -> "Settings":
-        """Return settings for nodes on one machine: short timeouts."""
+        """Return the preset for nodes on a single machine, which has short timeouts.
+
+        Args:
+            changes: Fields to override, as for `replace`.
+        """
         return cls(**_PRESETS["local"]).replace(**changes)
 
     @classmethod
     def lan(cls, **changes: Any) -> "Settings":
-        """Return settings for nodes in one local network: the default of every field."""
+        """Return the preset for nodes on a local network, which is every field's default.
+
+        Args:
+            changes: Fields to override, as for `replace`.
+        """
         return cls(**_PRESETS["lan"]).replace(**changes)
 
     @classmethod
     def wan(cls, **changes: Any) -> "Settings":
-        """Return settings for nodes at distant sites: long timeouts."""
+        """Return the preset for geographically distant nodes, which has long timeouts.
+
+        Args:
+            changes: Fields to override, as for `replace`.
+        """
         return cls(**_PRESETS["wan"]).replace(**changes)
 
     @classmethod
@@ -507,63 +662,69 @@ class Settings(Section, frozen=True, kw_only=True):
         defaults: Mapping[str, Any] | None = None,
         **arguments: Any,
     ) -> "Settings":
-        """Return the settings from preset, file, environment and arguments, checked.
+        """Return validated settings from a preset, a file, the environment and the arguments.
+
+        Each of those sources overrides the ones before it.
 
         Args:
-            path: A TOML file. Default: `microos.toml` in the working directory, if it exists.
+            path: A TOML file. Defaults to `microos.toml` in the working directory, if it exists.
             environment: Variables such as `MICROOS_BIND` or `MICROOS_RAFT__ELECTION_TIMEOUT_MAX`,
-                lists joined by commas. Default: the environment of the process.
-            defaults: Default values of the calling program. They replace those of the preset.
-            arguments: Fields. A section is a mapping or a settings object. `preset` is `local`,
-                `lan` or `wan`. Default: `local` if bound to a loopback address, else `lan`.
+                with lists separated by commas. Defaults to `os.environ`.
+            defaults: Your application's own defaults, which override only the preset.
+            arguments: Field values. A section can be a mapping or a settings object. `preset` is
+                `local`, `lan` or `wan`; it defaults to `local` when `bind` is a loopback address
+                and to `lan` otherwise.
 
         Raises:
-            SettingsError: Lists all wrong settings of all sources.
+            SettingsError: If any settings are invalid. It lists the errors from all sources.
+
+        Example:
+            >>> settings = microos.Settings.load(environment={"MICROOS_RPC__TIMEOUT": "2"})
+            >>> settings.rpc.timeout
+            2.0
         """
         variables = os.environ if environment is None else environment
-        faults: list[str] = []
+        errors: list[str] = []
         given = {
             **flatten(defaults or {}, "default"),
-            **_from_file(path, faults),
+            **_from_file(path, errors),
             **_from_environment(variables),
             **flatten(arguments, "argument"),
         }
         bind = given.get("bind", SourcedValue(_DEFAULT_BIND, "default"))
         if "join_token" in given and bind.source == "default":
-            # A machine that joins another one listens at the address from which it reaches that
-            # one. Connecting a UDP socket sends nothing.
+            # Listen on the interface that routes to the token's address. Connecting a UDP socket
+            # reveals it without sending anything.
             from socket import SOCK_DGRAM, getaddrinfo, socket
 
-            with suppress(ValueError, OSError):  # `faults` reports a token that is not valid.
-                to = parse_address(_token(str(given["join_token"].value)).address)
+            with suppress(ValueError, OSError):  # Validation reports a malformed token later.
+                to = parse_address(_parse_token(str(given["join_token"].value)).address)
                 family, *_, address = getaddrinfo(to.host, to.port, type=SOCK_DGRAM)[0]
                 with socket(family, SOCK_DGRAM) as probe:
                     probe.connect(address)
                     found = Address(probe.getsockname()[0], parse_address(bind.value).port)
                 given["bind"] = SourcedValue(str(found), "default")
-        settings = _combined(given, faults)
-        faults += settings._faults()
-        if faults:
-            raise SettingsError(faults)
+        settings = _apply_to_preset(given, errors)
+        errors += settings._validation_errors()
+        if errors:
+            raise SettingsError(errors)
         return settings
 
     def replace(self, **changes: Any) -> "Settings":
         """Return a copy of these settings with some fields changed.
 
-        A section given as a mapping keeps its other fields.
+        Args:
+            changes: The new field values. A section that is given as a mapping keeps its other
+                fields.
 
         Raises:
-            SettingsError: Lists every value that does not fit its field.
+            SettingsError: If any values are invalid for their fields. It lists all of them.
         """
-        settings: Settings = replace_fields(self, _checked(flatten(changes, "")))
+        settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
         return settings
 
     def _for_client(self, environment: Mapping[str, str]) -> "Settings":
-        """Return these settings for a node that only uses the cluster.
-
-        Args:
-            environment: Without seeds, the client joins the nodes in MICROOS_NODE.
-        """
+        """Adapt these settings to client mode. Without seeds, a client joins MICROOS_NODE."""
         seeds = self.seeds
         if not seeds:
             seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
@@ -589,36 +750,35 @@ class Settings(Section, frozen=True, kw_only=True):
         return self.join_token is not None or self.bootstrap == "tokens"
 
     def _with_token(self) -> "Settings":
-        """Return these settings with the label and the address in the join token."""
+        """Return these settings with the cluster label and seed address from the join token."""
         if self.join_token is None:
             return self
-        token = _token(self.join_token)
+        token = _parse_token(self.join_token)
         seeds = tuple(dict.fromkeys((token.address, *self.seeds)))
         return self.replace(cluster=token.label, seeds=seeds, bootstrap="join")
 
     def validate(self) -> None:
-        """Check the relations between fields.
+        """Check the addresses, the secrets and the constraints between fields.
 
         Raises:
-            SettingsError: Lists all that is wrong.
+            SettingsError: If any checks fail. It lists all of the failures.
         """
-        faults = self._faults()
-        if faults:
-            raise SettingsError(faults)
+        errors = self._validation_errors()
+        if errors:
+            raise SettingsError(errors)
 
-    def _faults(self) -> list[str]:
-        """Return one line for each wrong setting: expected, found, and how to correct it."""
-        return [*_faults_of_node(self), *_faults_of_timing(self)]
+    def _validation_errors(self) -> list[str]:
+        return [*_validate_node(self), *_validate_timing(self)]
 
     def explain(self) -> str:
-        """Return these settings as TOML with a comment on each field.
+        """Return these settings as TOML, with each field's documentation in a comment.
 
-        Loading the text gives the same settings, except for the secret, which is left out.
+        Loading the result reproduces the settings, except that secrets are omitted.
         """
-        return _EXPLANATION + to_commented_toml(self)
+        return _TOML_HEADER + to_commented_toml(self)
 
 
-_KINDS = field_types(Settings)
+_FIELD_TYPES = field_types(Settings)
 """The type of every field, by dotted name."""
 
 _REMOVED = (
@@ -633,14 +793,14 @@ _SECTIONS: dict[str, Any] = {
     name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)
 }
 
-_EXPLANATION = """\
+_TOML_HEADER = """\
 # Settings of one microos node. Every line is optional; `preset` (local, lan or wan) sets the
 # defaults. The environment variables MICROOS_<FIELD> and MICROOS_<SECTION>__<FIELD> override
 # this file. Arguments override both.
 """
 
 
-# Presets: their differences from the defaults of the fields. `lan` has none.
+# Each preset lists only its differences from the field defaults.
 
 _PRESETS: dict[str, dict[str, Any]] = {
     "local": {
@@ -686,28 +846,28 @@ _PRESETS: dict[str, dict[str, Any]] = {
 }
 
 
-# Loading. Each source gives values by dotted name. They are checked in one place.
+# Loading. Every source yields values by dotted name, which are then validated in one place.
 
 
-def _from_file(path: Path | str | None, faults: list[str]) -> dict[str, SourcedValue]:
+def _from_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedValue]:
     file = Path(_FILE if path is None else path)
     if path is None and not file.is_file():
         return {}
-    import tomllib  # Imported here because only a settings file needs it.
+    import tomllib  # Imported lazily, because many nodes have no settings file.
 
     try:
         found = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
         mode = file.stat().st_mode & 0o777
         if "secret" in found and mode & 0o077:
-            faults.append(
+            errors.append(
                 f"secret in {file}: other users can access the file (mode {mode:04o}); "
                 f"run chmod 600 {file}"
             )
         return found
     except OSError as error:
-        faults.append(f"settings file {file}: expected a readable file, found {error.strerror}")
+        errors.append(f"settings file {file}: expected a readable file, got {error.strerror}")
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
-        faults.append(f"settings file {file}: expected TOML, found {error}")
+        errors.append(f"settings file {file}: expected TOML, got {error}")
     return {}
 
 
@@ -715,11 +875,11 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
     given: dict[str, SourcedValue] = {}
     assignments: list[str] = []
     for variable in sorted(environment):
-        if variable.startswith(_PREFIX) and variable not in _OTHER_VARIABLES:
+        if variable.startswith(_PREFIX) and variable not in _CLI_VARIABLES:
             name = variable.removeprefix(_PREFIX).lower().replace("__", ".", 1)
             value: Any = environment[variable]
             if name.startswith("config.") and "__" in name:
-                # A value of a document. Settings of the section have one name only.
+                # This sets a config value, since the section's own settings aren't nested.
                 path = name.removeprefix("config.").replace("__", ".")
                 assignments.append(f"{path}={value}")
                 continue
@@ -735,14 +895,14 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
     return given
 
 
-def _variable(name: str) -> str:
-    """Return the environment variable of a field."""
+def _variable_name(name: str) -> str:
+    """Return the name of the environment variable that sets a field."""
     return _PREFIX + name.upper().replace(".", "__")
 
 
-def _combined(given: Mapping[str, SourcedValue], faults: list[str]) -> Settings:
-    """Return the preset changed by every valid value; add a fault for each of the others."""
-    changes = _converted({name: given[name] for name in given if name != "preset"}, faults)
+def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Settings:
+    """Apply the valid values to the preset, and append an error for each invalid one."""
+    changes = _convert_valid({name: given[name] for name in given if name != "preset"}, errors)
     preset = given.get("preset")
     if preset is None:
         chosen = "local" if is_loopback(changes.get("bind", _DEFAULT_BIND)) else "lan"
@@ -750,51 +910,47 @@ def _combined(given: Mapping[str, SourcedValue], faults: list[str]) -> Settings:
         chosen = preset.value
         if not isinstance(chosen, str) or chosen not in _PRESETS:
             known = ", ".join(_PRESETS)
-            faults.append(f"preset{preset.where}: expected one of {known}, found {chosen!r}")
+            errors.append(f"preset{preset.where}: expected one of {known}, got {chosen!r}")
             chosen = "lan"
     settings: Settings = replace_fields(Settings(**_PRESETS[chosen]), changes)
     return settings
 
 
-def _converted(given: Mapping[str, SourcedValue], faults: list[str]) -> dict[str, Any]:
-    """Return every valid value, converted; add a fault for each of the others."""
+def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict[str, Any]:
+    """Convert the valid values, and append an error for each invalid one."""
     values: dict[str, Any] = {}
     for name, item in given.items():
-        if name in _KINDS:
+        if name in _FIELD_TYPES:
             try:
-                values[name] = convert_field(name, _KINDS[name], item)
-            except FieldValidationError as fault:
-                faults.append(str(fault))
+                values[name] = convert_field(name, _FIELD_TYPES[name], item)
+            except FieldValidationError as error:
+                errors.append(str(error))
         elif name in _SECTIONS and item.value == {}:
             pass
         elif name in _SECTIONS:
-            faults.append(f"{name}{item.where}: expected a section [{name}], found {item.value!r}")
+            errors.append(f"{name}{item.where}: expected a section [{name}], got {item.value!r}")
         elif name in _REMOVED:
-            faults.append(f"{name}{item.where}: no longer configurable; remove it")
+            errors.append(f"{name}{item.where}: no longer configurable; remove it")
         else:
-            known = [other for other in (*_KINDS, "preset") if other != name]
-            spelled = _variable if item.source.startswith(_PREFIX) else str
-            faults.append(str(unknown_field_error(name, item, known, spelled)))
+            known = [other for other in (*_FIELD_TYPES, "preset") if other != name]
+            spelled = _variable_name if item.source.startswith(_PREFIX) else str
+            errors.append(str(unknown_field_error(name, item, known, spelled)))
     return values
 
 
-def _checked(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
-    """Return all values, converted.
-
-    Raises:
-        SettingsError: Lists every value that does not fit its field.
-    """
-    faults: list[str] = []
-    values = _converted(given, faults)
-    if faults:
-        raise SettingsError(faults)
+def _convert_all(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
+    """Convert all values, raising a `SettingsError` that lists any invalid ones."""
+    errors: list[str] = []
+    values = _convert_valid(given, errors)
+    if errors:
+        raise SettingsError(errors)
     return values
 
 
-# Checking.
+# Validation.
 
 
-def _faults_of_node(settings: Settings) -> Iterator[str]:
+def _validate_node(settings: Settings) -> Iterator[str]:
     for name, limit, least in (
         ("name", limits.NAME_LENGTH, 0),
         ("cluster", limits.LABEL_LENGTH, 1),
@@ -804,13 +960,13 @@ def _faults_of_node(settings: Settings) -> Iterator[str]:
         size = len(text.encode("utf-8", "surrogatepass"))
         if not (least <= size <= limit and text.isprintable() and text == text.strip()):
             yield (
-                f"{name}: expected {least}..{limit} bytes of printable text without spaces "
-                f"around it, found {text!r}"
+                f"{name}: expected {least}..{limit} bytes of printable characters without leading or "
+                f"trailing spaces, got {text!r}"
             )
     if settings.ring.zone and not all(settings.ring.zone.split("/")):
         yield (
             "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a', with no part empty, "
-            f"found {settings.ring.zone!r}"
+            f"got {settings.ring.zone!r}"
         )
     for name, address in (("bind", settings.bind), *(("seeds", seed) for seed in settings.seeds)):
         try:
@@ -819,32 +975,32 @@ def _faults_of_node(settings: Settings) -> Iterator[str]:
             yield f"{name}: {error}"
         else:
             if name == "seeds" and port == 0:
-                yield f"seeds: expected the port a node listens on, found {address!r}"
+                yield f"seeds: expected the port a node listens on, got {address!r}"
             elif name == "bind":
-                yield from _faults_of_bind(settings)
+                yield from _validate_bind(settings)
     if settings.secret is not None:
-        yield from _faults_of_secret(settings.secret)
+        yield from _validate_secret(settings.secret)
     if settings.event.backend:
-        yield from _faults_of_backend(settings.event.backend)
+        yield from _validate_backend(settings.event.backend)
     for seed, count in Counter(settings.seeds).items():
         if count > 1:
-            yield f"seeds: expected each address once, found {seed!r} {count} times"
+            yield f"seeds: expected each address once, got {seed!r} {count} times"
     if len(settings.seeds) > _SEEDS_MAX:
-        yield f"seeds: expected at most {_SEEDS_MAX}, found {len(settings.seeds)}; a few are enough"
+        yield f"seeds: expected at most {_SEEDS_MAX}, got {len(settings.seeds)}; a few are enough"
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
-        yield "bootstrap: join needs seeds to find a cluster by, found none; set seeds"
+        yield "bootstrap: `join` requires seeds to find the cluster; set seeds"
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
-        yield "raft.observer: an observer follows other nodes; set seeds, and remove data_dir"
+        yield "raft.observer: an observer needs other nodes to follow; set seeds and remove data_dir"
     if settings.bootstrap == "tokens" and settings.seeds:
         yield "bootstrap: `tokens` creates a new cluster, which has no seeds; remove the seeds"
     if settings.join_token is not None:
         if settings.secret is not None:
-            yield "secret: this machine gets it with its join token; remove the secret"
-        yield from _faults_of_token(settings.join_token)
+            yield "secret: the join token already provides the cluster secret; remove this setting"
+        yield from _validate_token(settings.join_token)
 
 
-def _faults_of_backend(url: str) -> Iterator[str]:
-    # Imported here because few nodes have such a server.
+def _validate_backend(url: str) -> Iterator[str]:
+    # Imported lazily, because few nodes use an external backend.
     from importlib.util import find_spec
     from urllib.parse import urlsplit
 
@@ -852,27 +1008,27 @@ def _faults_of_backend(url: str) -> Iterator[str]:
 
     try:
         _ = urlsplit(url).port
-    except ValueError:  # Its text may contain a part of the password.
-        yield "event.backend: expected a URL such as redis://HOST:PORT/0, found a wrong port"
+    except ValueError:  # The exception's message may contain part of the password.
+        yield "event.backend: expected a URL such as redis://HOST:PORT/0, got an invalid port"
     if find_spec("redis") is None:
         yield missing_extra("event.backend: Redis", "redis")
 
 
-def _faults_of_bind(settings: Settings) -> Iterator[str]:
+def _validate_bind(settings: Settings) -> Iterator[str]:
     address = parse_address(settings.bind)
     host, port = address.host, address.port
     try:
         ipaddress.ip_address(host)
     except ValueError:
         advice = (
-            f"write 127.0.0.1:{port}"
+            f"use 127.0.0.1:{port}"
             if host == "localhost"
-            else f"write this machine's address, or 127.0.0.1:{port} for this machine only"
+            else f"use this machine's address, or 127.0.0.1:{port} for local connections only"
         )
-        yield f"bind: expected an IP address, found the name {host!r}; {advice}"
+        yield f"bind: expected an IP address, got the name {host!r}; {advice}"
         return
     if settings.advertise:
-        yield from _faults_of_advertise(settings.advertise)
+        yield from _validate_advertise(settings.advertise)
     elif ipaddress.ip_address(host).is_unspecified:
         yield (
             f"bind: other nodes cannot connect to {host}; set advertise to an address of this "
@@ -880,22 +1036,22 @@ def _faults_of_bind(settings: Settings) -> Iterator[str]:
         )
     if is_loopback(settings.bind):
         return
-    # Other machines can reach this address: they could read and forge traffic, and nodes of other
-    # clusters with the default label would join.
+    # This address is reachable from other machines, which could read and forge unencrypted traffic.
+    # Nodes from other clusters that use the default label would also join by accident.
     if settings.secret is None and not settings._uses_tokens:
         yield (
-            f"bind: binding {host} for other machines needs a cluster secret, found no secret; "
-            "make one with `microos keygen` and give it to every node as MICROOS_SECRET, "
+            f"bind: listening on the non-loopback address {host} requires a cluster secret; "
+            "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
             "or bind 127.0.0.1"
         )
     if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
         yield (
-            f"cluster: binding {host} for other machines needs a separate cluster label, "
-            f"found the default {_DEFAULT_CLUSTER!r}; set cluster"
+            f"cluster: listening on the non-loopback address {host} requires a cluster label, "
+            f"got the default {_DEFAULT_CLUSTER!r}; set cluster"
         )
 
 
-def _faults_of_advertise(text: str) -> Iterator[str]:
+def _validate_advertise(text: str) -> Iterator[str]:
     try:
         is_usable = not ipaddress.ip_address(parse_address(text).host).is_unspecified
     except ValueError:
@@ -903,12 +1059,12 @@ def _faults_of_advertise(text: str) -> Iterator[str]:
     if not is_usable:
         yield (
             f"advertise: expected the IP address and port at which other nodes reach this one, "
-            f"found {text!r}; write it as 10.0.0.5:7946"
+            f"got {text!r}; use the form 10.0.0.5:7946"
         )
 
 
-def _faults_of_secret(secret: str) -> Iterator[str]:
-    # Imported here because only a secret needs it.
+def _validate_secret(secret: str) -> Iterator[str]:
+    # Imported lazily, because it is only needed when there is a secret.
     from microos._security.keyring import parse_keys
 
     try:
@@ -917,21 +1073,21 @@ def _faults_of_secret(secret: str) -> Iterator[str]:
         yield f"secret: {error}"
 
 
-def _faults_of_token(text: str) -> Iterator[str]:
+def _validate_token(text: str) -> Iterator[str]:
     try:
-        _token(text)
+        _parse_token(text)
     except ValueError as error:
         yield f"join_token: {error}"
 
 
-def _token(text: str) -> Any:
-    """Return a `JoinToken`; raise a ValueError if the text is not one."""
-    from microos._security.join_token import parse_token  # Few nodes have a token.
+def _parse_token(text: str) -> Any:
+    """Parse a `JoinToken`, raising `ValueError` if it is malformed."""
+    from microos._security.join_token import parse_token  # Rarely needed.
 
     return parse_token(text)
 
 
-def _faults_of_timing(settings: Settings) -> Iterator[str]:
+def _validate_timing(settings: Settings) -> Iterator[str]:
     gossip, raft, sync = settings.gossip, settings.raft, settings.sync
     ring, kv = settings.ring, settings.kv
     election = raft.election_timeout_max
@@ -965,6 +1121,6 @@ def _faults_of_timing(settings: Settings) -> Iterator[str]:
         ),
         ("kv.drop_grace", kv.drop_grace >= 2 * kv.timeout, f"at least twice {kv.timeout:g} s"),
     )
-    for name, holds, wanted in relations:
+    for name, holds, expected in relations:
         if not holds:
-            yield f"{name}: expected {wanted}, found {get_field(settings, name)}"
+            yield f"{name}: expected {expected}, got {get_field(settings, name)}"

@@ -18,7 +18,7 @@ from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
 from microos.errors import SettingsError
 from microos.settings import (
-    _KINDS,
+    _FIELD_TYPES,
     GossipSettings,
     RaftSettings,
     RingSettings,
@@ -72,7 +72,7 @@ def test_file_in_the_working_directory_is_read(
 
 
 def test_missing_file_is_a_fault(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="expected a readable file, found No such file"):
+    with pytest.raises(SettingsError, match="expected a readable file, got No such file"):
         Settings.load(tmp_path / "none.toml", {})
 
 
@@ -143,11 +143,11 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
 
     assert caught.value.errors == (
         f"nmae ({file}): no such setting; did you mean name?",
-        f"raft ({file}): expected a section [raft], found 1",
-        f"gossip.probe_interval ({file}): expected a number above 0, found 'often'",
-        "raft.voters (MICROOS_RAFT__VOTERS): expected a whole number, found 'x'",
-        "bootstrap (argument): expected one of seeds, solo, join, tokens, found 'maybe'",
-        "preset (argument): expected one of local, lan, wan, found []",
+        f"raft ({file}): expected a section [raft], got 1",
+        f"gossip.probe_interval ({file}): expected a number above 0, got 'often'",
+        "raft.voters (MICROOS_RAFT__VOTERS): expected a whole number, got 'x'",
+        "bootstrap (argument): expected one of seeds, solo, join, tokens, got 'maybe'",
+        "preset (argument): expected one of local, lan, wan, got []",
         "bind: expected HOST:PORT, got 'x'",
     )
 
@@ -157,7 +157,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
     [
         ({"raft": {"heartbeat_interval": 0.2}}, "raft.heartbeat_interval: expected at most"),
         ({"raft": {"dead_after": 1.0}}, "raft.dead_after: expected at least 10 times"),
-        ({"raft": {"voters": 2}}, "raft.voters: expected 0, 1, 3 or 5, found 2"),
+        ({"raft": {"voters": 2}}, "raft.voters: expected 0, 1, 3 or 5, got 2"),
         ({"ring": {"batch_window": 3.0}}, "ring.batch_window: expected at most"),
         ({"ring": {"weight": 17}}, "ring.weight (argument): expected a whole number from 1 up"),
         ({"ring": {"zone": "z" * 129}}, "ring.zone: expected 0..128 bytes"),
@@ -175,10 +175,10 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"cluster": ""}, "cluster: expected 1..255 bytes"),
         ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got '127.0.0.1'"),
         ({"seeds": ["127.0.0.1:0"]}, "seeds: expected the port a node listens on"),
-        ({"seeds": ["a:1", "a:1"]}, "seeds: expected each address once, found 'a:1' 2 times"),
-        ({"seeds": [f"a:{n}" for n in range(1, 66)]}, "seeds: expected at most 64, found 65"),
-        ({"bootstrap": "join"}, "bootstrap: join needs seeds to find a cluster by, found none"),
-        ({"data_dir": 3}, "data_dir (argument): expected a path or nothing, found 3"),
+        ({"seeds": ["a:1", "a:1"]}, "seeds: expected each address once, got 'a:1' 2 times"),
+        ({"seeds": [f"a:{n}" for n in range(1, 66)]}, "seeds: expected at most 64, got 65"),
+        ({"bootstrap": "join"}, "bootstrap: join needs seeds to find a cluster by, got none"),
+        ({"data_dir": 3}, "data_dir (argument): expected a path or nothing, got 3"),
     ],
 )
 def test_invalid_settings_are_reported_with_their_name(
@@ -192,7 +192,7 @@ def test_invalid_settings_are_reported_with_their_name(
 
 def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
     assert faults(bind="10.0.0.5:7946") == (
-        "bind: binding 10.0.0.5 for other machines needs a cluster secret, found no secret; "
+        "bind: binding 10.0.0.5 for other machines needs a cluster secret, got no secret; "
         "make one with `microos keygen` and give it to every node as MICROOS_SECRET, "
         "or bind 127.0.0.1",
         "cluster: binding 10.0.0.5 for other machines needs a separate cluster label, "
@@ -239,7 +239,7 @@ def test_secret_is_not_shown() -> None:
     assert "# secret is set, and hidden" in chosen.explain()
     with pytest.raises(SettingsError) as caught:
         Settings(secret=KEY.encode()).validate()  # type: ignore[arg-type]
-    assert str(caught.value) == "secret: expected a text or nothing, found something else"
+    assert str(caught.value) == "secret: expected a text or nothing, got something else"
     assert Settings.load(None, {"MICROOS_SECRET": ""}).secret is None
 
 
@@ -363,7 +363,7 @@ def test_output_of_explain_can_be_loaded(
 def test_explain_describes_every_field() -> None:
     text = Settings().explain()
 
-    for name, kind in _KINDS.items():
+    for name, kind in _FIELD_TYPES.items():
         field = name.rpartition(".")[2]
         words = describe_type(kind)
         assert f"\n# {words[0].upper()}{words[1:]}.\n{field} = " in text or (
@@ -379,5 +379,5 @@ def test_every_field_is_used() -> None:
         if file.name != "settings.py"
     )
 
-    fields = {name.rpartition(".")[2] for name in _KINDS}
+    fields = {name.rpartition(".")[2] for name in _FIELD_TYPES}
     assert {field for field in fields if not re.search(rf"\.{field}\b", code)} == set()

@@ -1,1 +1,1 @@
-"""Building blocks that know nothing about clusters: clocks, codecs, limits and ids."""
+"""Building blocks that don't depend on a cluster: clocks, codecs, limits and IDs."""

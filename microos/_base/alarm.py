@@ -1,9 +1,10 @@
-"""One timer per core: wakes it at its deadline, at no cost per message.
+"""A single timer that wakes a core at its deadline, with no per-message cost.
 
-A core's deadline moves with every message, and setting a timer each time would cost more than
-the message. So one task sleeps until the deadline it saw last. It is woken early only if the
-deadline has moved *earlier*, or if it would soon wake up although nothing is due. An answered
-probe, for example, leaves a timeout of a few milliseconds behind, which would wake an idle process.
+A core's deadline moves with every message, and resetting a timer each time would cost more than
+handling the message. Instead, one task sleeps until the last deadline it saw. It is woken early
+only if the deadline has moved *earlier*, or if it is about to wake up for nothing. An acknowledged
+probe, for example, leaves behind a timeout of a few milliseconds, which would otherwise wake an
+idle process.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ import trio
 from microos._base.clock import Clock
 
 EARLY_WAKEUP_WINDOW = 0.02
-"""A sleep that ends within this time is ended now if nothing is due by then [s]."""
+"""A sleep that would end within this many seconds is cut short if nothing will be due by then."""
 
 
 class Alarm:
-    """Calls `wake` at each `deadline()`."""
+    """Calls `wake` whenever the clock reaches `deadline()`."""
 
     def __init__(
         self, clock: Clock, deadline: Callable[[], float], wake: Callable[[], None]
@@ -32,7 +33,7 @@ class Alarm:
         self._moved = trio.Event()
 
     def moved(self) -> None:
-        """Call this after each turn of the core: the deadline may be another one now."""
+        """Re-check the deadline. Drivers call this after every step of their core."""
         deadline = self._deadline()
         if (
             deadline < self._armed

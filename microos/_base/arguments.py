@@ -4,7 +4,7 @@ from numbers import Real
 
 
 def require_str(argument: str, value: object) -> None:
-    """Raise a TypeError that names the argument unless `value` is a str."""
+    """Raise a `TypeError` that names the argument if `value` is not a string."""
     if not isinstance(value, str):
         raise TypeError(
             f"{argument} must be a str, got {type(value).__name__} {value!r}; convert it with str()"
@@ -12,7 +12,7 @@ def require_str(argument: str, value: object) -> None:
 
 
 def require_seconds(argument: str, value: object) -> None:
-    """Raise a TypeError that names the argument unless `value` is a number."""
+    """Raise a `TypeError` that names the argument if `value` is not a number."""
     if not isinstance(value, Real):
         raise TypeError(
             f"{argument} must be a number of seconds, got {type(value).__name__} {value!r}"
@@ -20,7 +20,7 @@ def require_seconds(argument: str, value: object) -> None:
 
 
 def require_count(argument: str, value: object) -> None:
-    """Raise an error that names the argument unless `value` is an integer from 0."""
+    """Raise an error that names the argument if `value` is not a non-negative integer."""
     if not isinstance(value, int):
         raise TypeError(f"{argument} must be an integer, got {type(value).__name__} {value!r}")
     if value < 0:

@@ -1,5 +1,5 @@
-"""The default for callbacks that nobody has set."""
+"""The default for optional callbacks."""
 
 
 def do_nothing(*_: object) -> None:
-    """Accept any arguments, and ignore them."""
+    """Accept and ignore any positional arguments."""

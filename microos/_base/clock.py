@@ -1,8 +1,8 @@
-"""Clocks. Code that waits or measures time takes a `Clock`; it never calls trio or `time` itself.
+"""Clocks. Code that waits or measures time uses a `Clock` and never calls trio or `time` directly.
 
-A point in time is a float [s] on the clock it was read from. Values of two nodes' clocks cannot be
-compared. `SystemClock` is the real clock. The simulator's clock (`microos.testing._sim.clock`)
-drifts, pauses and jumps on command.
+A point in time is a float, in seconds, that is only meaningful on the clock it was read from, so
+readings from different nodes can't be compared. `SystemClock` is the real clock; the simulator's
+(`microos.testing._sim.clock`) can be made to drift, pause and jump.
 """
 
 from __future__ import annotations
@@ -17,47 +17,48 @@ import trio
 
 
 class Clock(Protocol):
-    """The clock of one node."""
+    """A node's source of time."""
 
     def now(self) -> float:
-        """Return the monotonic time [s]."""
+        """Return the monotonic time in seconds."""
 
     def timer(self) -> float:
-        """Return a time to measure durations with [s]. Cheaper than `now`, with another origin."""
+        """Return a performance counter in seconds. It is cheaper than `now` but has another
+        origin.
+        """
 
     def wall(self) -> float:
-        """Return seconds since 1970. The value may jump, so do not use it for timeouts."""
+        """Return the Unix time. The wall clock can jump, so don't use it for timeouts."""
 
     async def sleep_until(self, at: float) -> None:
-        """Sleep until `at`. Always a checkpoint, even if `at` has passed."""
+        """Sleep until `at`. This is always a checkpoint, even if `at` is in the past."""
 
     def timeout_at(self, at: float) -> AbstractContextManager[trio.CancelScope]:
         """Return a cancel scope with deadline `at`."""
 
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
-        """Call `fn` at `at`, or soon if `at` has passed. Return a function that cancels the call.
+        """Schedule `fn` to run at `at`, or as soon as possible if `at` is in the past.
 
-        The returned function may be called at any time and more than once.
+        Returns a function that cancels the call; it is idempotent and safe to call at any time.
         """
 
 
 def next_second(now: float) -> float:
-    """Return the next full second. Regular checks run then, so that they share one wake-up."""
+    """Round up to the next whole second, so that periodic checks share a single wakeup."""
     return math.floor(now) + 1.0
 
 
 class SystemClock:
-    """The clock of the running trio loop, so tests can use trio's `MockClock`."""
+    """Reads the running trio loop's clock, which lets tests substitute trio's `MockClock`."""
 
     def __init__(self) -> None:
         self.spawn: Callable[[Callable[[], Awaitable[None]]], object] = (
             trio.lowlevel.spawn_system_task
         )
-        """Starts the task of a timer. An exception in `fn` of `call_at` propagates from that
-        task."""
+        """Spawns the task behind `call_at`. Exceptions from the callback propagate out of it."""
 
     def now(self) -> float:
-        # Hot path, several times per call: from now on, the loop's clock is called directly.
+        # This runs several times per RPC, so replace the method with the loop's own.
         self.now = trio.lowlevel.current_clock().current_time  # type: ignore[method-assign]
         return self.now()
 

@@ -1,8 +1,8 @@
-"""The codec for protocol messages: canonical MessagePack, and decoding with validation.
+"""The codec for protocol messages: canonical MessagePack encoding and validating decoders.
 
-All messages are msgspec Structs in plain MessagePack, which any language can read. Decoding
-untrusted bytes can raise three kinds of exceptions in msgspec, which this module converts to
-`RemoteProtocolError`. Application values have a codec of their own in `microos._values`.
+All messages are msgspec Structs encoded as plain MessagePack, which any language can read. msgspec
+can raise three different exceptions on untrusted input; this module converts all of them to
+`RemoteProtocolError`. Application values use a separate codec, in `microos._values`.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ T = TypeVar("T")
 
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
-"""Return the MessagePack encoding of a message; equal messages give equal bytes."""
+"""Encode a message as MessagePack. Equal messages always produce identical bytes."""
 
 encode_in_order: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
-"""Like `encode`, but keep the order of dicts, for messages that contain application data."""
+"""Like `encode`, but preserves dict order, for messages that contain application data."""
 
 ENCODE_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 """The exceptions that encoding an arbitrary object may raise."""
 
 
 def type_name(of: Any) -> str:
-    """Return a type as written in source code, for messages: `Cart`, `list[int]`, `int | None`."""
+    """Format a type as it is written in source code, such as `Cart`, `list[int]` or `int |
+    None`.
+    """
     if get_origin(of) is Annotated:  # Constraints have long reprs, and errors explain them anyway.
         return type_name(of.__origin__)
     return of.__name__ if isinstance(of, type) else str(of)
@@ -39,7 +41,7 @@ DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Decoder(Generic[T]):
-    """Decodes one type. Create it once: building it is slow, so its first use does that."""
+    """A reusable decoder for one type. It is built on first use, because building it is slow."""
 
     def __init__(self, of: Any) -> None:
         self._type = of
@@ -47,10 +49,10 @@ class Decoder(Generic[T]):
         self._decoder: msgspec.msgpack.Decoder[T] | None = None
 
     def __call__(self, data: bytes | memoryview) -> T:
-        """Return the decoded value.
+        """Decode and validate `data`.
 
         Raises:
-            RemoteProtocolError: The bytes are not a value of this type.
+            RemoteProtocolError: If `data` is malformed or doesn't match the type.
         """
         if self._decoder is None:
             self._decoder = msgspec.msgpack.Decoder(self._type)
@@ -61,7 +63,7 @@ class Decoder(Generic[T]):
 
 
 class BatchDecoder(Generic[T]):
-    """Decodes an array of tagged messages and skips messages of unknown kinds."""
+    """Decodes an array of tagged messages, skipping any that it can't decode."""
 
     def __init__(self, of: Any, *, limit: int) -> None:
         self._all = msgspec.msgpack.Decoder(list[of])
@@ -70,10 +72,10 @@ class BatchDecoder(Generic[T]):
         self._limit = limit
 
     def __call__(self, data: bytes | memoryview) -> tuple[list[T], int]:
-        """Return (messages, number of skipped messages).
+        """Return the decoded messages and the number that were skipped.
 
         Raises:
-            RemoteProtocolError: The data is not an array, or has more messages than the limit.
+            RemoteProtocolError: If `data` is not an array, or holds more than `limit` messages.
         """
         try:
             found: list[T] = self._all.decode(data)

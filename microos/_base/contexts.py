@@ -1,4 +1,4 @@
-"""Run a coroutine with other context variables than those of the task that awaits it."""
+"""Running a coroutine in a different `contextvars` context from the task that awaits it."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""A set of deadlines of which most are removed before they expire, such as those of calls.
+"""A timer queue for deadlines that are usually removed before they expire, such as call timeouts.
 
-Deadlines are rounded up to whole ticks, and all deadlines of one tick share a bucket. Adding and
-removing change one dictionary. Only the first deadline of a tick adds to the heap.
+Deadlines are rounded up to a whole tick, and those in the same tick share a bucket. Adding or
+removing one is a single dictionary operation; only the first deadline in a tick touches the heap.
 
     order    812 ─ 813 ─ 1310          (a heap of ticks)
     buckets   │     │      └─ 17 18 19
               │     └─ (all removed: skipped when its tick comes)
               └─ 4 9
 
-With 100 buckets per second, 1000 calls per second cost a tenth of a heap with 1000 entries. A
-deadline is reported at most one tick late.
+At 100 ticks and 1,000 calls per second, the heap does a tenth of the work that it would with one
+entry per call. In exchange, a deadline may be reported up to one tick late.
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987), scheme 6, with a
 heap in place of the wheel so that no periodic tick is needed.
@@ -24,14 +24,14 @@ from typing import Generic, TypeVar
 K = TypeVar("K")
 
 BUCKETS_MIN = 64
-"""Empty buckets are not removed while there are fewer buckets than this."""
+"""Empty buckets are only swept once there are at least this many buckets."""
 
 
 class DeadlineQueue(Generic[K]):
-    """Deadlines in buckets of equal expiry.
+    """Keys with deadlines, bucketed by the tick in which they expire.
 
     Args:
-        tick: Width of a bucket [s]. A deadline is reported at most this much late.
+        tick: The width of a bucket in seconds, and so the most that a deadline can be late.
     """
 
     def __init__(self, tick: float = 0.01) -> None:
@@ -39,21 +39,19 @@ class DeadlineQueue(Generic[K]):
         self._tick = tick
         self._buckets: dict[int, dict[K, None]] = {}
         self._order: list[int] = []
-        """A heap. Invariant: it holds each key of `_buckets` once."""
+        """A min-heap that contains every key of `_buckets` exactly once."""
         self._buckets_max = BUCKETS_MIN
 
     def add(self, key: K, at: float) -> None:
         """Add a deadline for `key`, rounded up to a whole tick.
 
-        Args:
-            key: Identifies the deadline together with `at`.
-            at: The deadline [s]. `inf` is ignored, because it never expires.
+        The pair of `key` and `at` identifies the deadline. A deadline of `inf` is ignored.
         """
         if at == inf:
             return
-        # The same lines stand in `remove`. They are not a function because every call runs them.
+        # This rounding is duplicated in `remove` to avoid a function call on the hot path.
         number = ceil(at / self._tick)
-        if number * self._tick < at:  # The division has rounded down.
+        if number * self._tick < at:  # The division rounded down.
             number += 1
         bucket = self._buckets.get(number)
         if bucket is None:
@@ -62,11 +60,7 @@ class DeadlineQueue(Generic[K]):
             bucket[key] = None
 
     def remove(self, key: K, at: float) -> None:
-        """Remove a deadline, if it exists.
-
-        Args:
-            at: The value given to `add` [s].
-        """
+        """Remove the deadline that was added with the same `key` and `at`, if it still exists."""
         if at == inf:
             return
         number = ceil(at / self._tick)
@@ -77,7 +71,7 @@ class DeadlineQueue(Generic[K]):
             bucket.pop(key, None)
 
     def due(self, now: float) -> list[K]:
-        """Remove and return the expired keys: oldest tick first, then in the order of adding."""
+        """Remove and return the expired keys, ordered by tick and then by insertion."""
         found: list[K] = []
         while self._order and self._order[0] * self._tick <= now:
             found += self._buckets.pop(heappop(self._order))
@@ -85,7 +79,7 @@ class DeadlineQueue(Generic[K]):
 
     @property
     def deadline(self) -> float:
-        """The time of the first deadline, `inf` if there is none [s]."""
+        """The earliest deadline, or `inf` if the queue is empty."""
         order = self._order
         while order:
             if self._buckets[order[0]]:
@@ -103,10 +97,7 @@ class DeadlineQueue(Generic[K]):
         assert len(self._buckets) <= self._buckets_max
 
     def _open(self, number: int) -> dict[K, None]:
-        """Return a new bucket.
-
-        Removes the empty buckets first if the number of buckets has doubled since the last removal.
-        """
+        """Create a bucket, first sweeping empty ones if their total has doubled since last time."""
         if len(self._buckets) >= self._buckets_max:
             self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket}
             self._order = list(self._buckets)

@@ -18,9 +18,9 @@ _BY_NAME = {
 
 
 def error_from_name(name: str, message: str, reason: str) -> MicroosError:
-    """Return an error that was sent as the name of its class.
+    """Reconstruct an error that was sent over the wire by class name.
 
-    A name that this version does not know becomes a plain `MicroosError`.
+    Names that this version doesn't recognize become a plain `MicroosError`.
     """
     return _BY_NAME.get(name, MicroosError)(message, reason=reason)
 
@@ -31,8 +31,8 @@ def public_error_name(error: MicroosError) -> str:
 
 
 def importable_name(module: str) -> str:
-    """Return the name under which other processes know a module. It differs for a script."""
-    if module not in ("__main__", "__mp_main__"):  # The latter in processes of `multiprocessing`.
+    """Return the name that other processes would import a module by, resolving `__main__`."""
+    if module not in ("__main__", "__mp_main__"):  # `multiprocessing` uses the latter.
         return module
     script = sys.modules.get(module)
     spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)
@@ -54,10 +54,10 @@ def mark_as_request_error(error: E) -> E:
 
 
 def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> None:
-    """Make an incomplete handover visible although the node's block has raised `error`.
+    """Report an incomplete handover when the node's block has already raised `error`.
 
-    A real error keeps priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` only ask the
-    process to stop and usually end in exit code 0, so `failure` is raised in their place.
+    A real error takes priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` merely ask
+    the process to stop and usually result in exit code 0, so `failure` is raised in their place.
     """
     if (
         isinstance(error, Exception | GeneratorExit)
@@ -71,7 +71,7 @@ def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> 
 
 
 def unwrap_group(error: BaseException) -> BaseException:
-    """Return the only exception in a group, which nurseries raise, or the error itself."""
+    """Unwrap the single-exception groups that nurseries raise. Other errors are returned as is."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

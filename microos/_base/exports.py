@@ -20,8 +20,8 @@ def export_lazily(namespace: dict[str, Any]) -> None:
 
     def __getattr__(name: str) -> object:
         if name not in namespace["__all__"]:
-            # As in any package, `microos.kv` works after `import microos.kv`. Here it also works
-            # without, so that it never depends on what happens to have been imported.
+            # Make `microos.kv` work even without `import microos.kv`, so that it never depends on
+            # what happens to have been imported already.
             if package == "microos" and name in PUBLIC_MODULES:
                 return import_module(f"microos.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
@@ -52,7 +52,7 @@ PUBLIC_MODULES = (
 
 def _imports(code: CodeType) -> dict[str, tuple[str, str]]:
     """Return the module and original name of everything that `code` imports with `from`."""
-    # Bytecode rather than source, because frozen applications ship without the latter.
+    # Read bytecode rather than source, which frozen applications don't ship.
     from dis import get_instructions
 
     found, module, original = {}, "", ""

@@ -1,7 +1,8 @@
-"""The optional dependencies, and what to tell a user who lacks one.
+"""The optional dependencies, and the error message for a missing one.
 
-microos is not on PyPI, where its name could belong to anybody. The advice therefore installs the
-extra's requirements directly, which works in any directory and however microos was installed.
+microos is not on PyPI, where anybody could claim its name. The message therefore suggests
+installing the extra's requirements directly, which works from any directory and however microos was
+installed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ REQUIREMENTS = {
 
 
 def extra_of(error: ImportError) -> str | None:
-    """Return the extra that provides the module whose import has failed, if there is one."""
+    """Return the extra that provides the module that failed to import, if any."""
     cause = error.__cause__ if isinstance(error.__cause__, ImportError) else error
     package = (cause.name or "").partition(".")[0]
     for extra, requirements in REQUIREMENTS.items():

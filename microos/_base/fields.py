@@ -1,14 +1,14 @@
-"""Nested sections as a flat table of fields, loaded from text and printed as TOML.
+"""Treats nested settings sections as a flat table of fields, to load, validate and print them.
 
-    class Raft(Section):                          {"raft.voters": int, ...}   kinds
-        voters: Annotated[int, Meta(ge=0)] = 0    [raft]                      explained
-        \"\"\"Number of voters.\"\"\"                   # Number of voters.
-                                                  # A whole number from 0.
+    class Raft(Section):                          {"raft.voters": int, ...}   field_types
+        voters: Annotated[int, Meta(ge=0)] = 0    [raft]                      to_commented_toml
+        '''Number of voters.'''                   # Number of voters.
+                                                  # An integer >= 0.
                                                   voters = 0
 
-The annotation of a field gives its type and range. The string below it describes it. Loading,
-checking and documentation use only these two, so they cannot disagree. The settings themselves
-are defined in `microos/settings.py`.
+A field's annotation gives its type and range, and its docstring describes it. Loading, validation
+and documentation all derive from these two, so they can't disagree. The settings themselves are
+defined in `microos/settings.py`.
 """
 
 import ast
@@ -25,17 +25,17 @@ SECRET = msgspec.Meta(extra={"secret": True})
 """Marks a field whose value never appears in messages or printed settings."""
 
 DISPLAYED_BOUND_MAX = 1_000_000
-"""Upper bounds from here on only catch mistakes. Messages do not mention them."""
+"""Upper bounds this large are only sanity checks, so messages don't mention them."""
 
 
 class SourcedValue(msgspec.Struct, frozen=True):
-    """A value for a field, and where it came from."""
+    """A value for a field, together with where it came from."""
 
     value: Any
     source: str
-    """A file or an environment variable, for messages. Empty: set in the program."""
+    """The file or environment variable, for error messages. Empty if the value was set in code."""
     strict: bool = True
-    """False: the value is a text that may stand for a number or a boolean."""
+    """If false, the value is a string that may be coerced to a number or a boolean."""
 
     @property
     def where(self) -> str:
@@ -43,31 +43,30 @@ class SourcedValue(msgspec.Struct, frozen=True):
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True):
-    """Fields that belong together. Structs are created faster than dataclasses, as is each node."""
+    """A group of related fields. It is a Struct rather than a dataclass to keep startup fast."""
 
     def __repr__(self) -> str:
-        """Leave out secrets."""
+        """Show every field except the secrets."""
         kinds = get_type_hints(type(self), include_extras=True)
-        shown = [
+        fields = [
             f"{name}={get_field(self, name)!r}" for name in kinds if not is_secret(kinds[name])
         ]
-        return f"{type(self).__name__}({', '.join(shown)})"
+        return f"{type(self).__name__}({', '.join(fields)})"
 
 
 def is_section(kind: Any) -> bool:
-    """Return whether a type is a `Section`."""
     return isinstance(kind, type) and issubclass(kind, Section)
 
 
 class FieldValidationError(Exception):
-    """A value does not fit its field. The message is one line."""
+    """A value is invalid for its field. The message is a single line."""
 
 
-# The table of fields.
+# Fields by dotted name.
 
 
 def field_types(of: type) -> dict[str, Any]:
-    """Return the annotation of every field by dotted name; the fields of sections come last."""
+    """Map each field's dotted name to its annotation, with the top-level fields first."""
     hints = get_type_hints(of, include_extras=True)
     found = {name: kind for name, kind in hints.items() if not is_section(kind)}
     for name, kind in hints.items():
@@ -77,16 +76,16 @@ def field_types(of: type) -> dict[str, Any]:
 
 
 def get_field(value: Any, name: str) -> Any:
-    """Return the field `name` (dotted) of a section."""
+    """Look up a field by its dotted name."""
     for part in name.split("."):
         value = getattr(value, part)
     return value
 
 
 def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[str, SourcedValue]:
-    """Return nested values by dotted name. A section may also be a mapping.
+    """Flatten nested sections or mappings into values keyed by dotted name.
 
-    An empty mapping is kept, so that its name can be checked.
+    Empty mappings are preserved so that their names can still be validated.
     """
     given: dict[str, SourcedValue] = {}
     for key, value in values.items():
@@ -101,7 +100,7 @@ def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[st
 
 
 def split_by_section(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
-    """Split values by dotted name into (top-level fields, fields by section)."""
+    """Split values keyed by dotted name into the top-level ones and those of each section."""
     plain: dict[str, Any] = {}
     sections: dict[str, dict[str, Any]] = {}
     for name, value in values.items():
@@ -114,7 +113,7 @@ def split_by_section(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[st
 
 
 def replace_fields(value: Any, changes: Mapping[str, Any]) -> Any:
-    """Return a copy of a section with some fields changed, given by dotted name."""
+    """Return a copy of a section with `changes`, keyed by dotted name, applied."""
     plain, sections = split_by_section(changes)
     changed = {
         name: replace_fields(getattr(value, name), inner) for name, inner in sections.items()
@@ -122,14 +121,15 @@ def replace_fields(value: Any, changes: Mapping[str, Any]) -> Any:
     return msgspec.structs.replace(value, **plain, **changed)
 
 
-# Checking one value.
+# Validation.
 
 
 def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
-    """Return a value converted to the type of its field.
+    """Convert a value to its field's type.
 
     Raises:
-        Fault: The value does not fit. The message names field, source, expected type and value.
+        FieldValidationError: If the value is invalid. The message names the field, the source, the
+            expected type and the value.
     """
     try:
         return msgspec.convert(given.value, kind, strict=given.strict, dec_hook=_as_path)
@@ -143,12 +143,12 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
 def unknown_field_error(
     name: str, given: SourcedValue, names: Collection[str], spelled: Callable[[str], str] = str
 ) -> FieldValidationError:
-    """Return the fault for an unknown field. The message suggests the closest known name.
+    """Build the error for an unknown field, suggesting the closest known name.
 
     Args:
-        spelled: Returns a known name as the source of `given` writes it.
+        spelled: Formats a field name the way that the source of `given` would spell it.
     """
-    from difflib import get_close_matches  # Imported here because only a typing error needs it.
+    from difflib import get_close_matches  # Only needed after a typo.
 
     close = get_close_matches(name, names, 1)
     advice = f"did you mean {spelled(close[0])}?" if close else "remove it"
@@ -156,12 +156,12 @@ def unknown_field_error(
 
 
 def is_secret(kind: Any) -> bool:
-    """Return whether values of this type must not be shown."""
+    """Return whether values of this type must be redacted."""
     return get_origin(kind) is Annotated and any(meta is SECRET for meta in get_args(kind)[1:])
 
 
 def describe_type(kind: Any) -> str:
-    """Return a description of the values that a field may have."""
+    """Describe the values that a field accepts, such as "an integer >= 0"."""
     if get_origin(kind) is Annotated:
         inner, *metas = get_args(kind)
         ranges = [text for meta in metas if (text := _describe_range(meta))]
@@ -171,7 +171,7 @@ def describe_type(kind: Any) -> str:
     if get_origin(kind) in (Union, UnionType):
         return " or ".join(describe_type(option) for option in get_args(kind))
     if get_origin(kind) is tuple:
-        return f"a list, each item {describe_type(get_args(kind)[0])}"
+        return f"a list in which each item is {describe_type(get_args(kind)[0])}"
     return _TYPE_DESCRIPTIONS[kind]
 
 
@@ -188,12 +188,12 @@ _TYPE_DESCRIPTIONS: dict[Any, str] = {
 def _describe_range(meta: msgspec.Meta) -> str:
     bounds = [
         f"{word} {bound:.12g}"
-        for word, bound in (("above", meta.gt), ("from", meta.ge), ("below", meta.lt))
+        for word, bound in ((">", meta.gt), (">=", meta.ge), ("<", meta.lt))
         if bound is not None
     ]
     if meta.le is not None and meta.le < DISPLAYED_BOUND_MAX:
-        bounds.append(f"up to {meta.le:.12g}")
-    return " ".join(bounds)
+        bounds.append(f"<= {meta.le:.12g}")
+    return " and ".join(bounds)
 
 
 def _as_path(kind: type, value: Any) -> Any:
@@ -202,13 +202,13 @@ def _as_path(kind: type, value: Any) -> Any:
     raise TypeError("not a path")
 
 
-# Printing.
+# TOML output.
 
 
 def to_commented_toml(value: Any) -> str:
-    """Return a section as TOML with a comment above each field.
+    """Format a section as TOML, with each field's documentation in a comment above it.
 
-    Fields that are None and secrets appear as comments only.
+    Secrets and fields that are `None` appear only as comments.
     """
     about = _collect_descriptions(type(value))
     lines: list[str] = []
@@ -224,14 +224,14 @@ def to_commented_toml(value: Any) -> str:
         if current is None:
             lines.append(f"# {field} is not set")
         elif is_secret(kind) and current:
-            lines.append(f"# {field} is set, and hidden")
+            lines.append(f"# {field} is set (redacted)")
         else:
             lines.append(f"{field} = {_to_toml(current)}")
     return "\n".join(lines) + "\n"
 
 
 def _collect_descriptions(of: type) -> dict[str, str]:
-    """Return the description of each field by dotted name, and of each section."""
+    """Map the dotted name of each field and section to its docstring."""
     found = dict(field_docstrings(of))
     for name, kind in get_type_hints(of).items():
         if is_section(kind):
@@ -241,7 +241,7 @@ def _collect_descriptions(of: type) -> dict[str, str]:
 
 
 def field_docstrings(of: Any) -> Iterator[tuple[str, str]]:
-    """Yield the names of the fields of a class that are described, with their descriptions."""
+    """Yield the name and docstring of each documented field of a class."""
     (tree,) = ast.parse(inspect.getsource(of)).body
     assert isinstance(tree, ast.ClassDef)
     for statement, following in zip(tree.body, tree.body[1:], strict=False):

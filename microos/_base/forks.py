@@ -1,7 +1,7 @@
-"""Closes the sockets and files of a node in forked processes.
+"""Fork safety: closes a node's sockets and files in child processes.
 
-A child has copies of them. Without this, the port, the connections and the locked data directory
-of a node would stay in use after its process has ended, for as long as a child lives.
+A forked child inherits the parent's file descriptors. If it kept them, the node's port, connections
+and data directory lock would stay in use after the parent exits, for as long as the child lives.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 T = TypeVar("T")
 
 process = os.getpid()
-"""The id of this process. Reading a variable is faster than calling `os.getpid`."""
+"""The current process ID, cached because reading a variable is faster than `os.getpid()`."""
 
 _has_forked = ContextVar("microos_has_forked", default=False)
 """True in a child, but only in the task that called `fork`."""
@@ -27,14 +27,15 @@ _open: WeakKeyDictionary[object, Callable[[object], object]] = WeakKeyDictionary
 
 
 def close_in_children(owner: T, close: Callable[[T], object]) -> None:
-    """Call `close(owner)` in each process that is forked while `owner` exists."""
+    """Call `close(owner)` in every child that is forked while `owner` is alive."""
     _open[owner] = close  # type: ignore[assignment]
 
 
 def exit_child(error: BaseException | None) -> NoReturn:
-    """End a forked process as the interpreter would after `error`, but without unwinding further.
+    """Exit a forked child as the interpreter would after `error`, but without unwinding the stack.
 
-    Unwinding would run the inherited event loop, and with it a second copy of the parent's tasks.
+    Unwinding would resume the inherited event loop, and with it a second copy of the parent's
+    tasks.
     """
     status = 0 if error is None else 1
     try:
@@ -53,7 +54,7 @@ def exit_child(error: BaseException | None) -> NoReturn:
 
 
 async def exit_if_forked(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
-    """Await an application callback. A child that it forks exits when it leaves the callback."""
+    """Await an application callback. If it forks, the child exits when the callback returns."""
     parent = process
     try:
         return await function(*arguments)
@@ -68,7 +69,7 @@ def _close_all() -> None:
     process = os.getpid()
     _has_forked.set(True)
     for owner, close in list(_open.items()):
-        with suppress(Exception):  # The others must be closed as well.
+        with suppress(Exception):  # One failure mustn't leave the rest open.
             close(owner)
     _open.clear()
 

@@ -1,8 +1,8 @@
-"""Marks the objects of a node that programs use, so that other threads can use them as well.
+"""Handles: the objects through which an application uses its node, from any thread.
 
-A node runs in one thread. Its *handles* (`Node`, `Config`, `Bucket`, `Lease`, …) belong to this
-thread. A program in another thread uses proxies of them (`_portal/proxy.py`), which run each method
-in the node's thread. Methods marked with `any_thread` run in the caller's thread instead.
+A node runs in a single thread, and its *handles* (`Node`, `Config`, `Bucket`, `Lease`, …) belong to
+that thread. An application in another thread gets proxies (`_portal/proxy.py`) that run each method
+in the node's thread. Methods marked `any_thread` are thread-safe and run in the caller's thread.
 
 Encoding and validation run application code, which must never block the node. A coroutine marked
 with `in_caller` therefore runs in the caller's thread, and hands only its I/O to the node:
@@ -29,8 +29,9 @@ R = TypeVar("R")
 ANY_THREAD_MARKER = "__any_thread__"
 
 call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
-"""Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
-calls never wait for capacity that their own callers hold (`rpc/lanes.py`)."""
+"""The number of handlers that are waiting for the current code. Each depth has its own concurrency
+budget, so nested calls never wait for capacity that their own callers hold (`rpc/lanes.py`).
+"""
 
 
 class Handle:
@@ -44,7 +45,7 @@ class Handle:
 
 
 def any_thread(method: F) -> F:
-    """Mark a method of a handle that is safe in every thread while the node runs."""
+    """Mark a handle's method as thread-safe, so that proxies call it directly."""
     setattr(method, ANY_THREAD_MARKER, True)
     return method
 
@@ -55,7 +56,7 @@ def is_thread_safe(method: Callable[..., Any]) -> bool:
 
 
 Executor = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a function in the application's thread on behalf of a task of the node."""
+"""Runs a function in the application's thread on behalf of one of the node's tasks."""
 
 _in_caller: set[int] = set()
 """The ids of the marked code objects, because a coroutine does not refer to its function."""
@@ -63,7 +64,7 @@ _in_caller: set[int] = set()
 
 class _Caller(threading.local):
     bridge: Any = None
-    """The bridge of the proxy whose method is executing in this thread right now."""
+    """The bridge of the proxy whose method is currently executing in this thread."""
 
 
 _caller = _Caller()
@@ -83,7 +84,7 @@ def runs_in_caller(call: Coroutine[Any, Any, Any]) -> bool:
 def call_with_bridge(
     bridge: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
 ) -> R:
-    """Call a function in this thread, and let it reach the node through a bridge."""
+    """Call a function in this thread, routing its `in_node` calls through `bridge`."""
     previous, _caller.bridge = _caller.bridge, bridge
     try:
         return function(*arguments, **options)
@@ -115,5 +116,5 @@ async def run_inline(function: Callable[[], R]) -> R:
 
 
 def caller_executor() -> Executor:
-    """Return the executor for the callbacks of the application that has called this method."""
+    """Return the executor for the calling application's callbacks."""
     return run_inline if _caller.bridge is None else _caller.bridge.run_function

@@ -21,7 +21,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 Release = Callable[[], None]
-"""Frees what an iterator holds in the node. It must not refer to the iterator itself."""
+"""Frees an iterator's resources in the node. It must not hold a reference to the iterator."""
 
 
 class ClosableIterator(Handle, Generic[T]):
@@ -63,10 +63,11 @@ class ClosableIterator(Handle, Generic[T]):
             await self.aclose()
 
     async def aclose(self) -> None:
-        """End the iteration and release its resources. In threads, this method is named `close`.
+        """Stop iterating and release the iterator's resources.
 
-        Leaving an `async with` block does the same. Tasks that are waiting for an item stop
-        iterating. Closing an iterator twice has no effect.
+        Leaving an `async with` block has the same effect. Tasks that are waiting for an item see
+        the iteration end. This method is idempotent and never waits for other nodes. In the
+        blocking API it is named `close`.
         """
         self._close()
 
@@ -79,14 +80,14 @@ class ClosableIterator(Handle, Generic[T]):
 
     def __del__(self) -> None:
         if self._release is not None and self._process == forks.process:
-            # The garbage collector runs in any thread, and in the middle of any function.
+            # The garbage collector can run in any thread, in the middle of any function.
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._release)
 
     async def _start(self) -> None:
         if not self._is_started:
             release = await self._acquire()
-            if release is not None:  # Buckets on a server have none, and work without trio.
+            if release is not None:  # Server-backed buckets have none, and work without trio.
                 self._token = trio.lowlevel.current_trio_token()
             self._process, self._release, self._is_started = forks.process, release, True
 
@@ -98,9 +99,9 @@ class ClosableIterator(Handle, Generic[T]):
         return await self._receive()
 
     async def _unless_closed(self, wait: Awaitable[R]) -> R:
-        """Await something that may take indefinitely, and stop iterating on `aclose`."""
+        """Await something that may block indefinitely, ending the iteration on `aclose`."""
         if not trio.lowlevel.in_trio_task():
-            return await wait  # A bucket on a server polls, and checks `_is_closed` in between.
+            return await wait  # Server-backed buckets check `_is_closed` between polls.
         with trio.CancelScope() as scope:
             self._waits += (scope,)
             try:

@@ -1,129 +1,140 @@
-"""All size and count limits, with reasons. The assertions at the end check how they relate."""
+"""Every size and count limit, with its rationale. The assertions at the end keep them consistent.
+
+Sizes are in bytes unless stated otherwise.
+"""
 
 from __future__ import annotations
 
 KIB = 1024
 MIB = 1024 * KIB
 
-# The wire.
+# The wire format.
 DATAGRAM_HEADER = 25
 DATAGRAM_TRAILER = 4
 DATAGRAM_TAG = 16
-"""Size of the authentication tag, which replaces the tail in sealed datagrams. Packets are built
-to leave room for the longer of the two."""
+"""The authentication tag, which replaces the trailer in encrypted datagrams. Packets always leave
+room for the longer of the two.
+"""
 
 DATAGRAM_MAX = 64 * KIB
-"""Largest datagram that is read, and the largest that UDP allows."""
+"""The size of the receive buffer, which fits the largest datagram that UDP allows."""
 
 DATAGRAM_MESSAGES = 256
-"""Messages in one datagram. A datagram with more is malformed."""
+"""A datagram with more messages than this is rejected as malformed."""
 
 FRAME_HEADER = 12
 FRAME_MAX = 4 * MIB
-"""Largest body of a frame on a link. It fits an append of 1 MiB, or one larger entry."""
+"""The largest frame body on a link. It fits a 1 MiB append, or a single larger entry."""
 
 FRAME_SMALL = 64 * KIB
-"""Longer data is split, so that a Raft frame never waits behind more than this."""
+"""Longer data is split, which bounds the head-of-line blocking that a Raft frame can suffer."""
 
-# Sealing.
+# Encryption and admission.
 KEY_SIZE = 32
 KEYS_MAX = 8
-"""Keys in one keyring. Key rotation needs two."""
+"""The capacity of a keyring. Key rotation needs two keys."""
 
 REPLAY_WINDOW = 1024
-"""Size of the replay window. A sender's counter covers all its destinations, so the counter of a
-delayed packet may be hundreds behind."""
+"""The size of the replay window. A sender uses one counter for all destinations, so a delayed
+packet's counter may be hundreds behind.
+"""
 
 REGISTERED_MAX = 256
-"""Members of a cluster with join tokens, including excluded ones."""
+"""The number of machines in a cluster that uses join tokens, including revoked ones."""
 
 REGISTERED_SIZE = 60 * KIB
-"""All of them together. A new member gets them in one frame."""
+"""The encoded size of all registered machines, which a new member receives in a single frame."""
 
 MEMBER_CHANGES = 1000
-"""Changes of members and keys that a cluster with join tokens remembers."""
+"""The number of membership and key changes in the audit trail of a cluster with join tokens."""
 
 JOIN_TOKENS_MAX = 256
-"""Join tokens that a cluster remembers. The oldest is forgotten first."""
+"""The number of join tokens that a cluster stores before it evicts the oldest."""
 
 SENDERS_MAX = 4096
-"""Processes whose subkeys and counters are kept. Only holders of a cluster key count."""
+"""The number of senders whose subkeys and counters are tracked. Only authenticated ones count."""
 
-# Queues. Each is listed in `statistics()` with its bound, policy and drops.
+# Queues. `statistics()` reports the bound, overflow policy and drop count of each.
 LINK_OUTBOX_FRAMES = 4096
 LINK_OUTBOX_BYTES = 8 * MIB
-"""Per link. Frames beyond this are dropped and reported: Raft resends, gossip repairs."""
+"""Frames that overflow a link's outbox are dropped and reported; Raft and gossip both recover."""
 
 LINK_BULK_BYTES = 4 * MIB
-"""The same for RPC frames. Flow control (`RPC_WINDOW`) keeps them well below it."""
+"""The outbox limit for RPC frames. Flow control (`RPC_WINDOW`) keeps them well below it."""
 
 LINKS_MAX = 1024
-"""Open connections, inbound and outbound. Further ones are refused."""
+"""The number of open connections, inbound and outbound. Any more are rejected."""
 
 HANDSHAKES_MAX = 256
-"""Accepted connections whose handshake is not done. For a further one, the oldest one of the source
-that has the most is closed."""
+"""The number of accepted connections with a pending handshake. At the limit, the oldest connection
+from the busiest source is closed to make room.
+"""
 
 DESCRIPTORS_RESERVED = 64
-"""File descriptors that accepted connections never use, so that the node can open files."""
+"""File descriptors that inbound connections can't use, so that the node can still open files."""
 
 UDP_QUEUE = 4096
 INBOX = 16384
-"""Messages and requests that wait for a driver. Beyond this, datagrams are dropped."""
+"""The number of messages and requests queued for a driver. When it is full, datagrams are
+dropped.
+"""
 
 LOG_REQUESTS_MAX = INBOX // 2
-"""Commands, and separately reads, that wait for the Raft log on one member. Further callers wait.
-The other half of the inbox is left to keep-alives."""
+"""The number of commands, and separately reads, that a member queues for the Raft log before it
+applies backpressure. The other half of the inbox is reserved for keep-alives.
+"""
 
 WATCH_QUEUE = 1
-"""A watch keeps only the newest state."""
+"""A watch holds only the latest state."""
 
 INSTANCE_CHANGES_MAX = 4096
-"""Changes of instances that a node remembers, for at most an hour. Beyond this, the oldest are
-dropped."""
+"""The number of service instance changes that a node retains, for up to an hour. The oldest are
+dropped first.
+"""
 
-# Text and data from users.
+# User-supplied strings and data.
 LABEL_LENGTH = 255
 NAME_LENGTH = 128
 SERVICE_NAME_LENGTH = 128
 BRIEF_MAX = 400
-"""A node's service list up to this size travels inside Alive messages. A larger one is pulled by
-its hash."""
+"""A node's service list is piggybacked on Alive messages up to this size. Peers fetch a larger one
+by its hash.
+"""
 
 RECORD_MAX = 1 * MIB
 RECORDS_TOTAL = 128 * MIB
-"""Bytes of the records of all members that a node keeps. Further records wait."""
+"""The total size of the member records that a node holds. Any more have to wait for room."""
 
 USER_STATE_MAX = 200
 SERVICES_PER_NODE = 256
 
 COMMAND_MAX = 2 * MIB
-"""One Raft entry."""
+"""The largest Raft log entry."""
 
 DOCUMENT_MAX = 1 * MIB
 DOCUMENTS_MAX = 100_000
 DOCUMENTS_BYTES_MAX = 64 * MIB
-"""Total size of all documents. Every node keeps them in memory and in each snapshot."""
+"""The total size of all config documents, which every node holds in memory and in each snapshot."""
 
 DOCUMENT_DEPTH_MAX = 64
-"""Nesting depth of maps and lists. Python's own recursion limit depends on the caller, so it
-cannot serve as the limit."""
+"""The nesting depth of maps and lists. Python's recursion limit can't serve instead, because how
+much of it is left depends on the caller.
+"""
 
 AUDIT_RECORDS_MAX = 10_000
 HISTORY_VERSIONS = 20
-"""Versions of a document that are kept, the current one included."""
+"""The number of versions retained per document, including the current one."""
 
 HISTORY_BYTES_MAX = 2 * MIB
-"""Total size of all earlier versions. The oldest are removed first."""
+"""The total size of all earlier versions. The oldest are removed first."""
 
 CONFIG_REASON_LENGTH = 1000
 CONFIG_OVERRIDES = 1024
 CONFIG_VALUES = 1024
-"""Typed values of which a node remembers the last valid one. Beyond this, the least recently used
-are forgotten."""
+"""The size of the LRU cache in which a node stores the last valid state of each typed value."""
 
 CONFIG_SOURCE_MAX = 4 * MIB
-"""Largest file or answer that config documents are read from."""
+"""The largest file or HTTP response that config documents are read from."""
 
 CONFIG_PATH_LENGTH = 256
 LOCK_NAME_LENGTH = 256
@@ -132,10 +143,12 @@ LOCK_WAITERS_MAX = 10_000
 LOCK_OWNERS_MAX = 10_000
 SESSIONS_MAX = 65_536
 SESSION_TTL_MAX = 86_400.0
-"""Longest time that a session outlives its process [s]. A table full of them becomes free again."""
+"""The longest that a session can outlive its process, in seconds. This guarantees that a full
+session table eventually frees up.
+"""
 
 SESSION_WINDOW = 1024
-"""Commands in flight per session, and results kept for it."""
+"""The number of in-flight commands, and of cached results, per session."""
 
 CACHED_RESULT_MAX = 64 * KIB
 
@@ -144,332 +157,359 @@ SEGMENT_BYTES = 8 * MIB
 WAL_BATCH_MAX = 4 * MIB
 SNAPSHOT_CHUNK = 64 * KIB
 SNAPSHOT_MAX = 256 * MIB
-"""State of all state machines. A receiver holds the whole snapshot before it validates it."""
+"""The combined state of all state machines. A receiver buffers a whole snapshot to validate it."""
 
 # Calls.
 RPC_CHUNK = 64 * KIB
-"""Longer bodies are split into pieces, so that heartbeats never wait behind a long body."""
+"""Longer bodies are split into chunks, so that heartbeats never wait behind one."""
 
 RPC_FRAME_MAX = RPC_CHUNK + 16 * KIB
-"""One piece and its envelope: endpoint, metadata, details of a failure."""
+"""One chunk plus its envelope: the endpoint, the metadata and any error details."""
 
 RPC_BODY_MAX = 16 * MIB + 64 * KIB
-"""Encoded arguments or result of one call: 16 MiB of user data and its encoding overhead."""
+"""A call's encoded arguments or result: 16 MiB of user data plus encoding overhead."""
 
 RPC_CALLS_MAX = 1024
-"""Calls in flight per link, direction and lane (`rpc/lanes.py`). Further callers wait."""
+"""The number of in-flight calls per link, direction and lane (`rpc/lanes.py`). Other callers
+wait.
+"""
 
 RPC_DEPTHS = 16
-"""Nesting depths of calls that have a lane of their own. Deeper calls share the last one."""
+"""The number of nesting depths that get their own lane. Deeper calls share the last one."""
 
 RPC_WINDOW = 256 * KIB
-"""RPC frames that are handed to a link before waiting for it to drain."""
+"""How many bytes of RPC frames are written to a link before waiting for it to drain."""
 
 RPC_BACKLOG = 16 * MIB
-"""Unsent responses per link and lane, in bytes. Above this, no further handler starts."""
+"""While a link's unsent responses in a lane exceed this size, no new handlers start."""
 
 RPC_TOKENS = 64
-"""Tokens of calls that each end of a link remembers per direction, so that they travel once."""
+"""The number of access tokens cached per link and direction, so that each is sent only once."""
 
 RPC_REASSEMBLY_MAX = 64 * MIB
-"""Bytes of incomplete bodies per link and direction. The pieces of one body arrive in order."""
+"""The size of partially received bodies per link and direction. A body's chunks arrive in order."""
 
 RPC_REASSEMBLY_TOTAL = 256 * MIB
-"""Bytes of incomplete arguments on all links of a node."""
+"""The size of partially received arguments across all of a node's links."""
 
 RPC_REASSEMBLY_TIMEOUT = 60.0
-"""Incomplete arguments are dropped if nothing more has arrived for this time, or half of it."""
+"""Partially received arguments are dropped after being idle for 0.5 to 1 times this many
+seconds.
+"""
 
 STREAMS_MAX = 4096
-"""Open streams or long polls per link, direction and lane. Further callers wait."""
+"""The number of open streams or long polls per link, direction and lane. Other callers wait."""
 
 STREAM_ITEM_MAX = 16 * MIB + 32 * KIB
-"""One encoded item of a stream: 16 MiB of user data and its encoding overhead."""
+"""An encoded stream item: 16 MiB of user data plus encoding overhead."""
 
 STREAM_BATCH_BYTES = 64 * KIB
 STREAM_BATCH_ITEMS = 1024
-"""Items that are sent together. A longer single item travels alone."""
+"""The limits for a batch of stream items. An item that exceeds them is sent on its own."""
 
 STREAM_WINDOW_BYTES = 256 * KIB
 STREAM_WINDOW_ITEMS = 4096
-"""Items that wait at their producer. It pauses when there are more."""
+"""How much a stream's producer can buffer before backpressure pauses it."""
 
 RPC_METADATA_MAX = 8 * KIB
 RPC_METADATA_PAIRS = 64
 ENDPOINT_LENGTH = 128
 ENDPOINTS_PER_SERVICE = 1024
 SCHEMA_MAX = 64 * KIB
-"""JSON schema of one endpoint, as published to other nodes."""
+"""The JSON Schema that an endpoint publishes to other nodes."""
 
 HANDLER_ERROR_LENGTH = 1 * KIB
 TRACEBACK_LENGTH = 8 * KIB
-"""Characters of a handler's traceback. A failure must fit in one frame, at 4 bytes per
-character."""
+"""The length of a handler's traceback in characters. An error must fit in one frame, even at 4
+bytes per character.
+"""
 
-# Messages.
+# Transient messages (pub/sub).
 TOPIC_LENGTH = 256
 TOPIC_PATTERNS = 64
-"""Patterns of one subscription."""
+"""The number of topic patterns per subscription."""
 
 MESSAGE_MAX = 1 * MIB
-"""One encoded value. Messages are not flow-controlled, so they must be small."""
+"""The size of an encoded message. Messages have no flow control, so they must be small."""
 
 MESSAGES_RUNNING = 1024
-"""Messages that one subscriber handles at once. Further ones are refused."""
+"""The number of messages that a subscriber handles concurrently. Any more are rejected."""
 
 MESSAGES_WAITING = 1024
 MESSAGES_WAITING_BYTES = 16 * MIB
-"""Messages that wait for the reader of one `subscribe` block. Further ones are refused."""
+"""The buffer of a `subscribe` block. Messages that don't fit are rejected."""
 
 TOPIC_CACHE_SIZE = 4096
-"""Topics whose subscribers a publisher remembers."""
+"""The number of topics whose subscribers a publisher caches."""
 
 # Durable events.
 EVENT_MAX = 1 * MIB
-"""The value of one event. It must fit in an entry of the Raft log."""
+"""The size of an event's encoded value, which must fit in a Raft log entry."""
 
 EVENT_STRING_LENGTH = 512
-"""Longest topic, key, id, origin, and name or value of metadata [characters]."""
+"""The length in characters of a topic, key, ID, origin, or metadata name or value."""
 
 EVENT_METADATA_PAIRS = 32
 EVENT_BATCH_SIZE = 1024
-"""Events in one entry of the Raft log, and in one answer to a reader."""
+"""The number of events per Raft log entry, and per response to a reader."""
 
 EVENT_BATCH_BYTES = 512 * KIB
-"""Bytes of events in one entry of the Raft log. A larger single event travels alone."""
+"""The size of the events in one Raft log entry. A larger event gets an entry of its own."""
 
 EVENTS_PER_CHUNK = 32_768
 EVENT_CHUNKS_MAX = 4096
 EVENT_IDS_MAX = 1_000_000
-"""Events with ids of their own in ten minutes. Further ones are refused."""
+"""The number of explicit event IDs in the ten-minute deduplication window. Any more are
+rejected.
+"""
 
 EVENTS_IN_MEMORY = 64 * MIB
-"""The newest events, which readers get without reading a file."""
+"""The size of the cache of recent events, which are served without reading from disk."""
 
 EVENT_RETENTION_SECONDS = 24 * 3600
 EVENT_RETENTION_BYTES = 1024 * MIB
-"""Defaults for the time and size of all events. `microos event retention` changes them."""
+"""The default retention by age and by total size. `microos event retention` changes it."""
 
 EVENT_GROUPS_MAX = 1000
 EVENT_CONSUMERS_MAX = 1000
-"""Members of one group."""
+"""The number of consumers per group."""
 
 EVENT_ATTEMPTS_MAX = 65_536
-"""Attempts of one group to handle an event."""
+"""The number of times that a group can attempt to handle an event."""
 
 EVENTS_PENDING = 256
-"""Events of one partition that a member handles or will repeat. It reads no further ones."""
+"""The number of events per partition that a consumer is handling or will retry. At the limit, it
+stops reading from the partition.
+"""
 
 EVENTS_PENDING_PER_KEY = 64
-"""The same for one key. The member reads the others later, and goes on with other keys."""
+"""The limit for a single key. The consumer defers that key's later events and continues with other
+keys.
+"""
 
 EVENTS_PENDING_BYTES = 64 * MIB
-"""The same for all partitions of a member."""
+"""The size of a consumer's pending events across all of its partitions."""
 
 EVENTS_RUNNING = 64
-"""Events that one subscriber of a node handles at once."""
+"""The number of events that a subscriber handles concurrently on one node."""
 
 
-# Accounts.
+# Authentication and authorization.
 ACCOUNTS_MAX = 10_000
 
 ACCOUNT_STRING_LENGTH = 1024
-"""Longest text of an account: a scope, a redirect URL, a hash [characters]."""
+"""The length in characters of an account's strings, such as a scope, redirect URL or hash."""
 
 ACCOUNT_ITEMS = 64
-"""Most scopes, redirect URLs or metadata of an account."""
+"""The number of scopes, of redirect URLs and of metadata entries per account."""
 
 RULES_MAX = 10_000
 
 DECISIONS_MAX = 10_000
-"""Decisions, and verified tokens, that a node remembers."""
+"""The size of a node's caches of authorization decisions and of verified tokens."""
 
 SIGNING_KEYS_MAX = 16
 
 LOGINS_MAX = 50_000
-"""Of all users. The oldest ones end first."""
+"""The number of logins across all users. At the limit, the oldest are ended first."""
 
 CODES_MAX = 10_000
 
 REVOKED_MAX = 100_000
-"""Access tokens that are revoked and have not expired. Beyond that, the end of one ends all of
-its account."""
+"""The number of revoked access tokens that haven't expired yet. At the limit, revoking a token
+revokes all tokens of its account.
+"""
 
 ACCOUNT_CHANGES = 10_000
 """Audit records retained for changes to accounts and rules, and separately for logins."""
 
 DENIAL_KINDS_MAX = 1000
-"""Kinds of refusals that a node counts."""
+"""The number of distinct kinds of denied request that a node counts."""
 
 TOKEN_BYTES = 8 * KIB
-"""Longest token in a call."""
+"""The largest access token that a call can carry."""
 
 # The ring.
 RING_SLOTS = 1024
-"""Fixed for the lifetime of a cluster. A power of two, so that a slot is the low bits of a hash."""
+"""Fixed for the life of a cluster. It is a power of two so that a slot is a hash's low bits."""
 
 RING_REPLICAS = 3
-"""Owners per slot. A bucket may use fewer of them."""
+"""The number of replica owners per slot. A bucket may use fewer."""
 
 RING_MEMBERS_MAX = 512
 RING_WEIGHT_MAX = 16
-"""Placement computes this many hashes per slot for a node of the largest weight."""
+"""Placement computes one hash per slot for each unit of a node's weight, so this bounds its
+cost.
+"""
 
-# The store.
+# The key-value store.
 KV_BUCKET_LENGTH = 128
 KV_KEY_MAX = 1 * KIB
 KV_NAME_MAX = KV_KEY_MAX + 4 * KV_BUCKET_LENGTH + 1
 KV_VALUE_MAX = 1 * MIB
-"""One encoded value. It must fit in the body of one call."""
+"""The size of an encoded value, which must fit in the body of a single call."""
 
 KV_PAGE_NAMES = 256
 KV_PAGE_BYTES = 64 * KIB
-"""Names or entries in one message between replicas. A larger single entry travels alone."""
+"""The limits for a page of names or entries sent between replicas. A larger entry is sent alone."""
 
 KV_BATCH_MAX = 128
-"""Requests sent in one call and answered without a checkpoint between them."""
+"""The number of requests that are sent in one call and handled without a checkpoint in between."""
 
 KV_OPERATIONS_MAX = 8192
-"""Operations in flight per node. Further callers wait."""
+"""The number of in-flight operations per node. Other callers wait."""
 
 KV_OPERATION_BYTES = 4 * KIB
-"""A write counts as one more operation for each so many bytes of its value."""
+"""A write counts as one additional operation for each multiple of this size in its value."""
 
 KV_RELAYED_MAX = 65_536
-"""Conditional writes that a node coordinates for other nodes. It takes 64 links to reach this."""
+"""The number of conditional writes that a node coordinates for its peers. Reaching it takes 64
+saturated links.
+"""
 
 KV_OUTCOMES_MAX = 16_384
-"""Outcomes of other nodes' conditional writes that a coordinator keeps in order to respond to
-duplicates. At full load, this covers a few seconds."""
+"""The number of outcomes of relayed conditional writes that a coordinator retains to respond to
+duplicates. At full load, this covers a few seconds.
+"""
 
 KV_BACKLOG_BYTES = 128 * MIB
-"""Unacknowledged requests to one owner. Writes that completed without a slow replica pile up until
-their deadlines; beyond this, that replica is skipped and anti-entropy repairs it later."""
+"""The size of the unacknowledged requests to one replica. Writes that completed without a slow
+replica pile up until their deadlines; beyond this, it is skipped and anti-entropy repairs it later.
+"""
 
 KV_BULK_KEYS = 1024
 KV_BULK_BYTES = 8 * MIB
-"""Keys and values of one `get_many` or `put_many` in flight. Further ones follow after these."""
+"""How much of a `get_many` or `put_many` is in flight at a time. The rest follows afterward."""
 
 KV_WATCHERS_MAX = 500_000
-"""Keys that are watched at one owner, counted once per watching node. Further ones are polled."""
+"""The number of watched keys per replica owner, counted once per watching node. Any more fall back
+to polling.
+"""
 
 KV_WATCH_BATCH = 512
-"""Keys in one message of a change stream."""
+"""The number of keys per change notification."""
 
 KV_PROMISES_MAX = 65_536
-"""Unresolved ballot promises per node. When there are more, the oldest one becomes a lower bound
-that applies to all keys."""
+"""The number of unresolved ballot promises per node. At the limit, the oldest is folded into a
+lower bound that applies to all keys.
+"""
 
 KV_DURABLE_QUOTA = 64 * MIB
 KV_DURABLE_QUOTA_MAX = 128 * MIB
-"""The default and the largest quota of all durable buckets. They are part of every snapshot."""
+"""The default and maximum quota for all durable buckets, which are part of every snapshot."""
 
 KV_DURABLE_BUCKETS_MAX = 10_000
-"""Names of durable buckets, which every node holds."""
+"""The number of durable buckets. Every node holds their names."""
 
 KV_DURABLE_BATCH_BYTES = 512 * KIB
-"""A command of `put_many` or a response to `get_many` ends with the key that reaches this size."""
+"""A `put_many` command or `get_many` response ends with the key that reaches this size."""
 
 KV_DURABLE_CHANGES = 8192
-"""Recent changes that a member remembers for watches. A node that lags more rereads its keys."""
+"""The number of recent changes retained for watches. A node that lags further rereads its keys."""
 
-# Updates: replacing a value by the result of a function of it.
+# Read-modify-write updates.
 UPDATES_MAX = 8192
-"""Store updates in progress per node, and the same number for config. Further callers wait."""
+"""The number of concurrent KV updates, and separately config updates, per node. Other callers
+wait.
+"""
 
 # Clients.
 STATE_STREAMS_MAX = 256
-"""Clients that follow one member. Further ones choose another."""
+"""The number of clients that one member streams its state to. Others pick a different member."""
 
-# The log of a program.
+# Application logging.
 LOG_LINES_MAX = 10_000
-"""Lines that wait to be written. Further lines are dropped and counted."""
+"""The number of lines queued for writing. Any more are dropped and counted."""
 
 LOG_LINE_MAX = 64 * KIB
-"""Longer lines lose parts of their fields."""
+"""The fields of a longer line are truncated."""
 
 LOG_RECENT_MAX = 1000
-"""Lines that a process keeps for questions of other nodes."""
+"""The number of recent lines that a process retains for queries from other nodes."""
 
 LOG_TEXT_MAX = 2000
-"""Such a line has a text, fields and a traceback of this length at most [characters]."""
+"""The length in characters of a retained line's message, fields and traceback."""
 
 LOG_RESPONSE_MAX = 512 * KIB
-"""Length of the lines in one answer [characters]."""
+"""The total length in characters of the lines in one response."""
 
-# Traces.
+# Tracing.
 SPANS_MAX = 20_000
-"""Most spans that a node keeps. It drops the oldest ones, some at a time."""
+"""The number of spans that a node buffers. The oldest are dropped in batches."""
 
 SPAN_NAME_LENGTH = 200
-"""Longer names of spans are cut [characters]."""
+"""Span names are truncated to this many characters."""
 
 SPAN_EVENTS_MAX = 64
 SPAN_TEXT_MAX = 1000
-"""Longer texts of errors, events and fields are cut [characters]."""
+"""A span's error messages, events and fields are truncated to this many characters."""
 
 TRACE_HEADERS_MAX = 4 * KIB
-"""Headers of other programs that are longer together are not passed on."""
+"""Third-party trace headers aren't propagated if their combined size exceeds this."""
 
 TRACE_SPANS_MAX = 2000
-"""A longer trace is stored without its least important spans."""
+"""A trace with more spans is stored without its least important ones."""
 
 TRACES_WAITING = 1000
-"""Traces that a node may have to store."""
+"""The number of traces that can be waiting for a node to store them."""
 
 TRACE_RESULTS_MAX = 200
-"""Most traces that one search returns."""
+"""The number of traces that a search returns."""
 
 TRACE_INDEX_BACKFILL = 1000
-"""Stored traces of each node that a new one learns."""
+"""The number of trace summaries that a new node fetches from each of its peers."""
 
 TRACE_INDEX_SIZE = 5000
-"""Stored traces that a node can find."""
+"""The number of stored traces that a node can search."""
 
 # Metrics.
 SERIES_MAX = 1000
-"""Series of one metric. All others are counted together."""
+"""The cardinality limit per metric. Any further label sets are aggregated into one series."""
 
 SERIES_RETIRED_MAX = 10 * SERIES_MAX
-"""Series of one counter that nodes remember of processes that have ended. The oldest processes are
-forgotten first."""
+"""The number of series per counter that nodes retain from exited processes. The oldest processes
+are evicted first.
+"""
 
 # Databases.
 DB_STRING_LENGTH = 255
-"""Characters of an id, and of the part of a text by which a record is found. MySQL and PostgreSQL
-have indexes for keys of about 3000 bytes: two texts with four bytes per character."""
+"""The length in characters of a record ID, and of the indexed prefix of a string. MySQL and
+PostgreSQL limit index keys to about 3,000 bytes, which fits two such strings at 4 bytes per
+character.
+"""
 
 DB_NAME_LENGTH = 60
-"""Characters of the name of a table or field. PostgreSQL allows 63."""
+"""The length in characters of a table or field name. PostgreSQL allows 63."""
 
 DB_FIELDS = 60
-"""Fields of a table by which records are found. MySQL allows 64 indexes."""
+"""The number of indexed fields per table. MySQL allows 64 indexes."""
 
 DB_DATA_MAX = MIB
-"""Longest record, as JSON [bytes]."""
+"""The size of a record, encoded as JSON."""
 
 DB_PAGE_MAX = 100
-"""Most records that one search returns."""
+"""The number of records per page of search results."""
 
 DB_PAGE_BYTES = 4 * MIB
-"""A search returns fewer records if they are longer together."""
+"""A page is cut short when its records reach this size."""
 
-# Programs in other threads than their node.
+# Applications that run in a different thread from their node.
 PORTAL_BATCH = 256
-"""Requests from other threads that start in one turn of the node's loop. The rest wait, so that a
-burst can't delay heartbeats."""
+"""The number of requests from other threads that start per iteration of the node's event loop. The
+rest wait, so that a burst can't delay heartbeats.
+"""
 
 # Routing.
 ROUTER_POLICIES = 1024
-"""Patterns with their own policy."""
+"""The number of patterns that can have their own routing policy."""
 
 ROUTER_ENDPOINTS = 4096
-"""Endpoints with statistics on one node. Beyond this, the oldest idle one is removed."""
+"""The number of endpoints that a node keeps statistics for before it evicts the oldest idle one."""
 
 ROUTER_SERVICES = 65_536
-"""Service names seen so far. They distinguish an unknown service from one that has gone."""
+"""The number of service names retained to tell an unknown service from one that has disappeared."""
 
-# Control connections of the command line.
+# The control socket.
 CONTROL_CLIENTS = 64
 CONTROL_BODY_MAX = 2 * MIB
 

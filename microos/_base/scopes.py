@@ -1,4 +1,4 @@
-"""A set of blocks that are cancelled together."""
+"""A set of cancel scopes that can be cancelled together."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Types shared by all modules: ids, counters, addresses and the random generator interface.
+"""Types shared by all modules: IDs, counters, addresses and the random number source.
 
-The ids and counters are distinct types, so that mypy finds a mix-up.
+The IDs and counters are distinct types so that mypy catches mix-ups.
 
-An index in the Raft log is unique only together with the cluster epoch. A cluster that is
-recovered or restored starts a new log. `pack_position` combines both numbers into one integer that fits a
-signed 64-bit column.
+A Raft log index is only unique within a cluster epoch, because recovering or restoring a cluster
+starts a new log. `pack_position` combines the two into one integer that fits in a signed 64-bit
+column.
 
     bit  63 | 62 ........ 38 | 37 ................. 0
           0 | cluster epoch  | index in the Raft log
@@ -17,10 +17,10 @@ from typing import Any, NewType, Protocol, TypeVar
 import msgspec
 
 NodeId = NewType("NodeId", str)
-"""Identifies a data directory from its creation on: 128 random bits as 32 hex digits."""
+"""Identifies a data directory for as long as it exists: 128 random bits as 32 hex digits."""
 
 BootId = NewType("BootId", int)
-"""Identifies one start of a process: 64 random bits, never 0."""
+"""Identifies one run of a process: 64 random bits, never 0."""
 
 Term = NewType("Term", int)
 Index = NewType("Index", int)
@@ -31,13 +31,13 @@ Version = NewType("Version", int)
 """The version of a key, which increases with every write."""
 
 Revision = NewType("Revision", int)
-"""The log position of a change: packed (cluster epoch, index)."""
+"""The log position of a change: the packed cluster epoch and index."""
 
 SessionId = NewType("SessionId", int)
-"""Packed (cluster epoch, index) of the log entry that opened the session."""
+"""The packed log position of the entry that opened the session."""
 
 FencingToken = NewType("FencingToken", int)
-"""Each grant of any lock has its own token. Tokens only increase, for the lifetime of a cluster."""
+"""Identifies one grant of a lock. Tokens increase monotonically over the life of a cluster."""
 
 DEFAULT_NODE = "127.0.0.1:7946"
 """The node that clients and the command line use by default."""
@@ -45,21 +45,21 @@ DEFAULT_NODE = "127.0.0.1:7946"
 INDEX_BITS = 38
 
 LEAP = 1 << 32
-"""No counter of a correct node is ahead of another node's by more, however long that was away."""
+"""The most that a correct node's counter can be ahead of a peer's, even after a long absence."""
 
 LEAP_INTERVAL = 1.0
-"""Shortest time between two steps towards a counter that is further ahead [s]."""
+"""The minimum number of seconds between two steps toward a counter that is further ahead."""
 
 T = TypeVar("T")
 
 
 def pack_position(epoch: int, index: int) -> int:
-    """Return cluster epoch and Raft index as one number that is unique in the cluster.
+    """Combine a cluster epoch and a Raft index into a number that is unique in the cluster.
 
     Args:
-        epoch: Counts how often the cluster was created, recovered or restored. Range
-            1..2**25 - 1.
-        index: Raft index, from 1; 0 means no entry. Range 0..2**38 - 1.
+        epoch: How many times the cluster has been created, recovered or restored, from 1 to 2**25 -
+            1.
+        index: The Raft index, below 2**38. Entries start at 1, and 0 means no entry.
     """
     assert 0 < epoch < 1 << 25
     assert 0 <= index < 1 << INDEX_BITS
@@ -67,21 +67,21 @@ def pack_position(epoch: int, index: int) -> int:
 
 
 def is_leap(number: int, known: int, by: int = LEAP) -> bool:
-    """Return whether a received number is too far above the known one to come from a correct node.
+    """Return whether a received number is too far ahead to have come from a correct node.
 
-    Every node takes over the highest number. If one node could raise it to the largest that
-    messages can carry, no node could increase it again.
+    Nodes adopt the highest number that they see. If one faulty node could raise it to the largest
+    value that a message can carry, nobody could ever increase it again.
 
     Args:
-        number: A counter or a time from the wire.
-        known: This node's own value of it.
-        by: The largest possible difference.
+        number: A counter or timestamp received from a peer.
+        known: The local value.
+        by: The largest plausible difference.
     """
     return number - known > by
 
 
 def unpack_position(number: int) -> tuple[int, int]:
-    """Return (cluster epoch, index) of a number returned by `pack_position`."""
+    """Split a packed position into its cluster epoch and index."""
     return number >> INDEX_BITS, number & (1 << INDEX_BITS) - 1
 
 
@@ -91,7 +91,7 @@ def region_of(zone: str) -> str:
 
 
 def is_in_region(zone: str, own: str) -> bool:
-    """Return whether a zone is in the region of `own`. If `own` names no region, all zones are."""
+    """Return whether `zone` is in the same region as `own`, or `own` doesn't name a region."""
     return "/" not in own or region_of(zone) == region_of(own)
 
 
@@ -106,10 +106,10 @@ class Address(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False
 
 
 def parse_address(text: str) -> Address:
-    """Return the address written as `host:port` or `[ipv6]:port`.
+    """Parse `host:port` or `[ipv6]:port`.
 
     Raises:
-        ValueError: The text has another form, or the port is not in 0..65535.
+        ValueError: If the string is malformed or the port is not between 0 and 65535.
     """
     host, colon, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -119,10 +119,7 @@ def parse_address(text: str) -> Address:
 
 
 class RandomSource(Protocol):
-    """The random generator that a core receives and its only source of randomness.
-
-    `random.Random` implements it.
-    """
+    """The subset of `random.Random` that a core receives as its only source of randomness."""
 
     def random(self) -> float: ...
     def getrandbits(self, bits: int, /) -> int: ...
@@ -133,7 +130,7 @@ class RandomSource(Protocol):
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether HOST:PORT is a loopback address. The only such name is localhost."""
+    """Return whether `host:port` is a loopback address. Names other than localhost are not."""
     try:
         host = parse_address(address).host
         return host == "localhost" or ipaddress.ip_address(host).is_loopback

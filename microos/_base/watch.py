@@ -1,7 +1,7 @@
-"""Watch a state: an async iterator that gives the current state, then each newer one.
+"""Watches: async iterators that yield a value's current state and then each newer one.
 
-A slow reader skips intermediate states and always ends on the newest one, so a watch needs no
-queue.
+Updates are conflated: a slow reader skips intermediate states but always ends up with the latest,
+so a watch needs no queue.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ T = TypeVar("T")
 
 
 class _WatchSignal:
-    """What `WatchRegistry` keeps of a watch, so that an abandoned watch can be garbage collected."""
+    """The part of a watch that the registry holds, so that an abandoned watch can be collected."""
 
     def __init__(self) -> None:
         self.changed = trio.Event()
         self.changed.set()
         self.is_stale = True
-        """Whether the newest state has not been returned yet."""
+        """Whether the reader has yet to receive the latest state."""
 
 
 class WatchRegistry:
-    """The open watches of many states, by the key of the state."""
+    """The open watches, indexed by the key of the state that they follow."""
 
     def __init__(self) -> None:
         self._open: dict[str, dict[_WatchSignal, None]] = {}
 
     def __iter__(self) -> Iterator[str]:
-        """Iterate over the keys of the states that are watched."""
+        """Iterate over the watched keys."""
         return iter(tuple(self._open))
 
     def __len__(self) -> int:
@@ -44,27 +44,27 @@ class WatchRegistry:
 
     @property
     def waiting(self) -> int:
-        """How many watches have not returned the newest state yet."""
+        """The number of watches whose readers have yet to receive the latest state."""
         return sum(signal.is_stale for signals in self._open.values() for signal in signals)
 
     def watch(
         self, key: str, current: Callable[[], T], convert: Callable[[Any], T] | None = None
     ) -> Watch[T]:
-        """Return a watch of the state `key`, which `current()` returns.
+        """Create a watch that yields `current()` initially and after each `notify(key)`.
 
         Args:
-            convert: Converts each state in the reader's thread.
+            convert: Applied to each state in the reader's thread.
         """
         return Watch(partial(self._add, key), current, convert)
 
     def notify(self, key: str) -> None:
-        """Wake the watches of `key`, because there is a newer state."""
+        """Wake the watches on `key` because its state has changed."""
         for signal in self._open.get(key, ()):
             signal.is_stale = True
             signal.changed.set()
 
     def check(self) -> None:
-        """Let all watches read their states again, because that may be forbidden now."""
+        """Make every watch re-read its state, so that it notices if access has been revoked."""
         for signals in self._open.values():
             for signal in signals:
                 signal.changed.set()
@@ -80,9 +80,22 @@ class WatchRegistry:
 
 
 class Watch(ClosableIterator[T]):
-    """Iterates over a changing state: the current value first, then each newer one.
+    """An async iterator that yields the current value of something, and then each new value.
 
-    A slow reader skips intermediate values but always receives the newest.
+    Methods such as `Config.watch` return one. A slow reader skips intermediate values but always
+    receives the latest. Cancelling a task that is waiting for a value leaves the watch usable. Use
+    it as an async context manager to release it promptly; otherwise it is released when it is
+    garbage collected.
+
+    Example:
+        >>> await node.config.set("orders.limit", 10)
+        1
+        >>> async with node.config.watch("orders.limit") as limits:
+        ...     print(await anext(limits))
+        ...     _ = await node.config.set("orders.limit", 20)
+        ...     print(await anext(limits))
+        10
+        20
     """
 
     def __init__(

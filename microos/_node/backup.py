@@ -1,15 +1,15 @@
-"""Copies the data of a cluster into one file, and back.
+"""Backs up a cluster's data to a single file, and restores it.
 
-    state of the machines at one log index ─▶ chunks ─▶ snapshot file ─▶ sealed with the secret
-    file ─▶ next epoch of a running cluster, with these data
+    backup    state machines at one log index ─▶ chunks ─▶ snapshot file ─▶ encryption
+    restore   file ─▶ the next epoch of a running cluster
 
-A backup contains the config with its history and audit, accounts, rules, durable buckets, and on
-request events and the positions of their groups. Sessions, locks and the ring belong to running
-processes. So a backup lacks them, and a cluster that is restored keeps its own. The new epoch is
-above that of the backup, so fencing tokens are above those of the cluster that was lost.
+A backup contains the config with its history and audit trail, accounts, policy rules and durable
+buckets, and optionally the events and their consumer offsets. Sessions, locks and the ring belong
+to running processes, so they aren't backed up and a restored cluster keeps its own. The new epoch
+is higher than the backup's, which keeps fencing tokens above those of the lost cluster.
 
-The format is that of snapshots (`_storage/snapshot.py`), which have checksums. The first chunk is a
-`BackupHeader`. Chunks of replicated machines and `EventFile`s follow.
+The file uses the checksummed snapshot format (`_storage/snapshot.py`). Its first chunk is a
+`BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 
 
 class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a backup."""
+    """The first chunk of a backup."""
 
     epoch: Annotated[int, msgspec.Meta(ge=1, lt=(1 << 25) - 1)]
-    """Of the cluster."""
+    """The cluster epoch in which the backup was taken."""
     state: Annotated[int, msgspec.Meta(ge=0)]
-    """Number of chunks with the state of machines. All others are event files."""
+    """The number of state machine chunks. The remaining chunks are event files."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):
-    """A closed chunk of events, to which the state refers."""
+    """A closed event chunk that the state refers to."""
 
     name: str
     data: bytes
@@ -81,18 +81,11 @@ async def backup(
     stale: bool,
     timeout: float,
 ) -> bytes:
-    """Return a backup as the contents of a file.
+    """Return the contents of a backup file. See `Node.backup`.
 
     Args:
-        events: Include these events. None: include none.
+        events: The event log to include, or None to leave events out.
         buckets: The names of the durable buckets.
-        stale: Copy what this node knows, without asking a majority.
-        timeout: Longest wait for a majority [s].
-
-    Raises:
-        NoQuorumError: No majority confirmed the state in time.
-        UnavailableError: This node is an observer, and lacks part of the data.
-        LimitError: There are too many events for a backup.
     """
     numbers: tuple[int, ...] = MACHINES if events is None else (*MACHINES, *EVENT_MACHINES)
     has_log = node.log.is_local
@@ -102,12 +95,12 @@ async def backup(
     if not has_log and not buckets.names:
         empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
         state += empty.snapshot_only(BUCKET_MACHINES)
-    elif not has_log and stale:  # The last resort after all nodes with a log were lost.
+    elif not has_log and stale:  # The last resort if every log replica has been lost.
         node.telemetry.note("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:
         raise UnavailableError(
             f"node {node.name!r} is an observer and doesn't hold the durable buckets; back up a "
-            "voter, which `microos status` names"
+            "voter instead (`microos status` lists them)"
         )
     chunks = [encode(BackupHeader(epoch, len(state))), *state]
     size = sum(map(len, chunks))
@@ -119,8 +112,8 @@ async def backup(
                 size += len(chunks[-1])
             if size > limits.SNAPSHOT_MAX:
                 raise LimitError(
-                    f"a backup has at most {limits.SNAPSHOT_MAX // limits.MIB} MiB, and there are "
-                    "more events; leave them out, or keep fewer (`microos event retention`)"
+                    f"the events exceed the backup limit of {limits.SNAPSHOT_MAX // limits.MIB} "
+                    "MiB; leave them out, or lower their retention (`microos event retention`)"
                 )
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
@@ -131,14 +124,7 @@ async def backup(
 
 
 async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float) -> None:
-    """Replace the data of the cluster by those of a backup, in a new epoch.
-
-    Raises:
-        RejectedError: The data are no backup, or were sealed with another secret, or this node does
-            not vote. Nothing was changed.
-        NoQuorumError: The cluster has no majority. Nothing was changed.
-        UncertainError: The data were replaced, but this node was not ready again in time.
-    """
+    """Replace the cluster's data with a backup's, in a new epoch. See `Node.restore`."""
     try:
         mark, head, chunks = await node.runtime.work(partial(_opened, node, data))
         files = [_decode_file(chunk) for chunk in chunks[head.state :]]
@@ -155,18 +141,18 @@ async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float
 
 
 def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, BackupHeader, tuple[bytes, ...]]:
-    """Return the position, the head and the other chunks of a backup."""
+    """Decrypt and decode a backup into its log position, header and remaining chunks."""
     if not data.startswith(MAGIC):
         if node.keyring is None:
             raise DecryptionError(
-                "it is sealed or damaged; start the nodes with its secret and label"
+                "it is encrypted or damaged; start the nodes with its secret and label"
             )
         try:
             data = node.keyring.decrypt_value(data)
         except DecryptionError as error:
             raise DecryptionError(
-                "it was sealed with another secret, or in a cluster with another label; start the "
-                "nodes with these"
+                "it was encrypted with a different secret or cluster label; start the nodes with "
+                "the original ones"
             ) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     return mark, _decode_head(first), tuple(chunks)

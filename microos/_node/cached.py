@@ -1,7 +1,7 @@
-"""`microos.cached`: keep the results of a function in the store, for all nodes.
+"""`microos.cached`: cluster-wide memoization, backed by the KV store.
 
-Keys are computed, and results encoded and decoded, in the caller's thread. The node only sees bytes
-(`kv/_cache.py`).
+Keys are computed and results are serialized in the caller's thread, so the node only ever sees
+bytes (`kv/_cache.py`).
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done_co:
-        """Remove the result for these arguments, in the whole cluster.
+        """Invalidate the cached result for these arguments, cluster-wide.
 
-        Once this returns, no new call gets a result whose computation began before it was called.
+        Once this returns, no new call gets a result whose computation started before it was called.
         For a method, call it through the class: `Shop.price.invalidate(shop, "book")`.
 
         Raises:
-            UnavailableError, UncertainError: The store failed, so the result may still be cached.
-                It is safe to call this again, as it is after a cancellation.
+            UnavailableError, UncertainError: If the store failed, in which case the result may
+                still be cached. It is safe to retry, as it is after a cancellation.
         """
 
     def clear(self) -> Done_co:
-        """Invalidate all results of the function. Takes time in proportion to their number."""
+        """Invalidate all of the function's results, in time proportional to their number."""
 
     @overload
     def __get__(self, instance: None, owner: type, /) -> Self: ...
@@ -72,42 +72,55 @@ class CacheDecorator(Protocol):
 
 
 def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorator:
-    """Cache the results of a function in the store, keyed by its arguments and their types.
+    """Return a decorator that caches a function's results cluster-wide.
 
-        @microos.cached(ttl=60.0)
-        async def weather(city: str) -> Weather: ...
+    Results are stored in the KV store, keyed by the arguments and their types. The decorated
+    function gains `invalidate(*args, **kwargs)` and `clear()` methods.
 
-        await weather.invalidate("Oslo")
-        await weather.clear()
+    To prevent a cache stampede, only one caller in the cluster runs the function for a given set of
+    arguments, while the others wait for its result. Every caller, including that one, gets a copy
+    that is decoded according to the return annotation. Exceptions aren't cached: if the function
+    raises, or its result can't be stored, the waiting callers all run it concurrently. If the
+    caller that is running it is cancelled, one of the others takes over. Under memory pressure, the
+    least recently used results are evicted, and if the store fails, each caller runs the function
+    itself.
 
-    For the same arguments, only one caller in the cluster runs the function at a time, and the
-    others wait for its result. Every caller, including that one, gets a copy decoded by the return
-    annotation. Exceptions aren't cached: if the function raises, or its result can't be stored, the
-    waiting callers all run it concurrently. If the loader is cancelled, one of them takes over.
-    When memory is short, the least recently used results are evicted. If the store fails, each
-    caller runs the function itself.
-
-    The function uses `microos.current_node()`. A `def` function blocks, so call it from a thread.
+    The cache uses `microos.current_node()`. A cached `def` function blocks, so call it from a
+    thread.
 
     Args:
-        ttl: Seconds after which a stored result expires.
-        timeout: Seconds that one caller may spend in the function. After that, another caller runs
-            it, and the late result isn't stored. Also the longest that a caller waits for others in
-            total before it runs the function itself.
-        name: Functions with the same name share their results. The default is the module and the
-            qualified name, such as `shop.weather`. A closure or bound method without a name shares
-            results only with those that captured the same immutable values; if it captured anything
-            else, or is a lambda, its results are private to it, but `invalidate` and `clear` still
+        ttl: Seconds after which a cached result expires.
+        timeout: Seconds that one caller may spend in the function before another one takes over and
+            the late result is discarded. It also bounds how long a caller waits for others before
+            running the function itself. Defaults to 30.
+        name: Functions with the same name share their results. It defaults to the module and
+            qualified name, such as `shop.weather`. An unnamed closure or bound method shares
+            results only with those that captured the same immutable values. If it captured anything
+            else, or is a lambda, its results are private, although `invalidate` and `clear` still
             reach those of all workers.
 
     Raises:
-        TypeError: The return type isn't supported. A call raises it for an argument that can't be
-            part of a key, and for a result that doesn't match the return type.
+        TypeError: If the return type isn't supported. Calling the function also raises it if an
+            argument can't be part of a key, or if the result doesn't match the return type.
+        ValueError: If `ttl` or `timeout` is not positive.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> @microos.cached(ttl=60.0)
+        ... async def temperature(city: str) -> float:
+        ...     print("fetching", city)
+        ...     return 12.5
+        >>> await temperature("Oslo")
+        fetching Oslo
+        12.5
+        >>> await temperature("Oslo")
+        12.5
+        >>> await temperature.invalidate("Oslo")
     """
     for argument, value in (("ttl", ttl), ("timeout", timeout)):
         require_seconds(argument, value)
         if not value > 0.0:
-            raise ValueError(f"{argument} must be positive, found {value!r}")
+            raise ValueError(f"{argument} must be positive, got {value!r}")
 
     def decorate(function: Callable[..., Any], /) -> Any:
         results = _Results(function, name, ttl, timeout)
@@ -127,12 +140,12 @@ _Operation = Callable[[ResultCache], Coroutine[Any, Any, None]]
 
 
 def _wrap_async(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
-    """Return the cached function, and a function that runs an operation on its cache."""
+    """Return the caching wrapper, and a function that runs an operation on its cache."""
 
     async def call(*args: Any, **kwargs: Any) -> Any:
         with results.lookup(args, kwargs) as (node, lookup):
             while (data := await _in_node(node, lookup.find())) is not None:
-                with suppress(Exception):  # Another version of the application may have stored it.
+                with suppress(Exception):  # It may come from another version of the application.
                     return results.codec.decode(data)
             data = results.codec.encode(await function(*args, **kwargs), results.name)
             await _in_node(node, lookup.store(data))
@@ -146,7 +159,7 @@ def _wrap_async(function: Callable[..., Any], results: _Results) -> tuple[Any, A
 
 
 def _wrap_blocking(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
-    """The same for a `def` function."""
+    """Like `_wrap_async`, for a `def` function."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
         with results.lookup(args, kwargs) as (node, lookup):
@@ -168,7 +181,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _Results) -> tuple[Any
 async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     if node._portal.is_in_node_thread():
         return await coroutine
-    # Not through the node's own bridge: an async view of Django or Flask has a blocking node.
+    # The node's own bridge won't do, because an async Django or Flask view has a blocking node.
     from microos._portal.event_loop import (
         run_from_any_loop,  # trio applications don't need asyncio.
     )
@@ -178,7 +191,7 @@ async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
 
 
 class _Results:
-    """The results of one function: their codec, their keys, and the cache of each node."""
+    """One cached function's codec, key scheme and per-node caches."""
 
     def __init__(self, function: Callable[..., Any], name: str, ttl: float, timeout: float) -> None:
         if not (name or hasattr(function, "__qualname__")):
@@ -188,7 +201,7 @@ class _Results:
             raise TypeError(f"{self.name} is a generator, which can't be cached; return a list")
         namespace, self._suffix = (bytes(16), b"") if name else _namespace_of(function)
         self.prefix = b"cached:" + namespace
-        """Starts all keys of this function."""
+        """The common prefix of this function's keys."""
         self._function = inspect.unwrap(function)
         self._signature = inspect.signature(function)
         self._ttl = ttl
@@ -222,7 +235,7 @@ class _Results:
         return cache.clear(key) if self._suffix else cache.invalidate(key)
 
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Return a call's key without the suffix. How the arguments are passed doesn't matter."""
+        """Return a call's key, minus the suffix. Positional and keyword forms give the same key."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         try:
@@ -237,7 +250,8 @@ class _Results:
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Iterator[tuple[Node, CacheLookup]]:
         """Yield the node and the lookup for a call, and release its claim if the call fails."""
-        _ = self.codec  # A deferred error must not be mistaken for a value that doesn't decode.
+        # Raise a deferred type error here, where it can't pass for an undecodable value.
+        _ = self.codec
         key, node = self.key_of(args, kwargs), handle_of(current_node())
         lookup = CacheLookup(self.cache_of(node), key + self._suffix)
         try:
@@ -294,7 +308,7 @@ def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
 
 
 def _free_variables(function: Callable[..., Any]) -> dict[str, Any]:
-    """Return the variables of enclosing functions that a function uses and that have a value."""
+    """Return a function's bound closure variables by name."""
     found = {}
     for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
         with suppress(ValueError):

@@ -1,4 +1,4 @@
-"""`Node`: one member of the cluster, with one attribute per feature."""
+"""`Node`, the object through which an application uses the cluster."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 MakeAdapter = Callable[[Portal, ThreadBridge], Adapter]
-"""Makes the adapter that runs the functions of the program."""
+"""Creates the adapter that runs the application's callbacks."""
 
 
 def in_own_loop(portal: Portal, threads: ThreadBridge) -> Adapter:
@@ -78,18 +78,30 @@ def in_own_loop(portal: Portal, threads: ThreadBridge) -> Adapter:
 
 
 class Node(Handle):
-    """One member of the cluster, with one attribute per feature."""
+    """This process's membership in a cluster, and the entry point to every feature.
+
+    Don't instantiate this class; get a node from `microos.open`, `microos.aio.open` or
+    `microos.blocking.open`. The methods are the same in all three front ends, except that they
+    block instead of being awaited in the last one.
+
+    Example:
+        >>> _ = await node.kv.bucket("greetings").put("en", "hello")
+        >>> await node.kv.bucket("greetings").get("en")
+        'hello'
+        >>> [member.name for member in node.members()] == [node.name]
+        True
+    """
 
     discovery: Discovery
     """Service discovery: which nodes offer which services."""
     router: Router
-    """Load balancing, retries and circuit breakers of outgoing calls."""
+    """Load balancing, retries and circuit breakers for outgoing calls."""
     routes: Routes
     """Traffic splits between the versions of a service."""
     auth: Auth
     """Authentication and authorization."""
     config: Config
-    """Configuration that all nodes share."""
+    """Dynamic configuration, replicated to every node."""
     event: Events
     """Durable events."""
     kv: Kv
@@ -99,15 +111,15 @@ class Node(Handle):
     sync: Sync
     """Distributed locks and leader election."""
     metrics: Metrics
-    """Metrics of this node and of the cluster."""
+    """Metrics for this node and for the cluster."""
     logs: Logs
     """Log search and log levels across the cluster."""
     trace: Traces
     """Distributed tracing."""
     history: History
-    """The recent traffic of all nodes."""
+    """Recent call statistics from all nodes."""
     monitor: Monitor
-    """The health of services and nodes."""
+    """Health checks for services and nodes."""
 
     def __init__(
         self,
@@ -121,7 +133,7 @@ class Node(Handle):
         settings, runtime = kernel.settings, kernel.runtime
         self._has_left = trio.Event()
         self._http_address = ""
-        """HOST:PORT of the HTTP server of `microos-node`."""
+        """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
         self._services = (*services, node_service(self))
 
         self._portal = Portal(kernel.tasks.spawn)
@@ -129,8 +141,8 @@ class Node(Handle):
         adapter = program(self._portal, threads)
         runtime.loop.ping = adapter.ping
         kernel.shutdown.leases.overdue.callbacks.append(self._portal.abandon_cleanups)
-        self._for_program = adapter.wrap(self)
-        """This node, as the program uses it."""
+        self._for_application = adapter.wrap(self)
+        """This node, wrapped for the application's front end."""
         self._for_threads = threads.wrap(self)
         middleware = [adapt_middleware(each, adapter) for each in middleware]
         self._has_middleware = bool(
@@ -139,7 +151,7 @@ class Node(Handle):
 
         self.discovery = Discovery(kernel)
         runners = (
-            HandlerRunner(adapter, self._for_program),
+            HandlerRunner(adapter, self._for_application),
             HandlerRunner(threads, self._for_threads),
         )
         self._host = ServiceHost(kernel, self.discovery, *runners, middleware)
@@ -156,7 +168,7 @@ class Node(Handle):
         middleware: Sequence[Callable[..., Any]],
         adapter: Adapter,
     ) -> None:
-        """Create each feature after those that it builds on."""
+        """Create the features in dependency order."""
         kernel, settings, host = self._kernel, self._kernel.settings, self._host
         self.router = Router(
             kernel,
@@ -167,7 +179,7 @@ class Node(Handle):
             executor=adapter.run_function,
         )
         names = [service.name for service in services]
-        # The name of a client has a random suffix, which no config document could anticipate.
+        # Use the configured name: no document could anticipate a client's random suffix.
         scopes = [*names, settings.name] if settings.name else names
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
         self.sync = Sync(kernel, settings.sync, kernel.name)
@@ -202,7 +214,7 @@ class Node(Handle):
         )
 
     def _offer(self, service: Service) -> None:
-        """Run a service of microos from now on."""
+        """Start serving a built-in service on the running node."""
         self._host.serve([service])
         own = HandlerRunner(SameLoopAdapter(), None)
         clock = self._kernel.runtime.clock
@@ -276,32 +288,47 @@ class Node(Handle):
         labels: Mapping[str, str] | None = None,
         fallback: Fallback = "none",
     ) -> Any:
-        """Call an endpoint on the best available instance.
+        """Call an endpoint on the best available instance of its service.
 
-        `await` it for the result. If the endpoint yields, read it with `async for` instead.
+        Cancelling the call also cancels its handler, which may already have had side effects.
 
         Args:
-            callee: A remote made by `microos.remote`, or a declared handler.
-            arguments: The arguments of the handler. Type checkers compare them with its parameters,
-                unless `callee` is a remote. One may be an async iterator, whose items are sent as
-                the handler reads them.
-            timeout: Longest time for all attempts together [s]. Default: the endpoint's timeout,
-                else `rpc.timeout`, or no limit if there is a stream. Inside a handler it is cut to
-                the caller's remaining time.
-            key: Calls with the same key go to the same instance while that instance is usable.
-            node: Name or id of the only node that may be called.
+            callee: A handler declared with `Service.rpc`, a stub from `microos.remote`, or an
+                endpoint name such as `"stock.take"`.
+            arguments: The handler's positional arguments. Type checkers verify them unless `callee`
+                is a stub or a name. One of them may be an async iterator, whose items are streamed
+                as the handler reads them.
+            timeout: The total number of seconds for all attempts. Defaults to the endpoint's
+                timeout, or else to `rpc.timeout`; streaming calls have no limit by default. Inside
+                a handler, it is capped by the caller's remaining deadline.
+            key: An affinity key. Calls with the same key go to the same instance for as long as it
+                is usable.
+            node: Only call the node with this name or ID.
             version: Only call instances of this version.
-            labels: Only call instances that have these labels.
-            fallback: `any`: if none of these instances is usable, call another one. `none`: fail.
+            labels: Only call instances that have all of these labels.
+            fallback: What to do if no selected instance is usable: fail (`"none"`, the default), or
+                call another instance (`"any"`).
+
+        Returns:
+            An awaitable for the handler's result or, if the handler is a generator, a `Stream` to
+            iterate over with `async for`.
 
         Raises:
-            NoMemberError: No instance is known, usable or selected.
-            CircuitOpenError: The circuit breakers of all instances are open.
-            UnavailableError: Nothing happened; it is safe to try again.
-            UncertainError: The call may have run; retry only idempotent calls.
-            RejectedError: The arguments or the caller were refused.
-            RemoteError: The handler raised an exception.
-            TypeError: An argument of this method has the wrong type.
+            NoMemberError: If there is no usable instance that matches the selection.
+            CircuitOpenError: If every instance's circuit breaker is open.
+            UnavailableError: If the handler didn't run, so that it is safe to retry.
+            UncertainError: If the handler may have run. Retry only idempotent calls.
+            RejectedError: If the arguments were rejected or the caller was denied.
+            RemoteError: If the handler raised an exception.
+            TypeError: If one of this method's own arguments has the wrong type.
+
+        Example:
+            >>> greeter = microos.Service("greeter")
+            >>> @greeter.rpc
+            ... async def greet(name: str) -> str:
+            ...     return f"Hello, {name}!"
+            >>> await node.call(greet, "Ann", timeout=2.0)
+            'Hello, Ann!'
         """
         if timeout is not None:
             require_seconds("timeout", timeout)
@@ -316,7 +343,7 @@ class Node(Handle):
         if stream is not None:
             call = partial(call_with_arguments, contract.name, stream, contract.encode_item, call)
         if self._has_middleware:
-            # Middleware works with the values themselves, so the router encodes and decodes them.
+            # Middleware sees decoded values, so the router has to do the encoding.
             call = partial(call, contract, values)
         elif contract.yields:
             call = partial(call, contract.encoded, (contract.encode(values),))
@@ -327,7 +354,7 @@ class Node(Handle):
         return call()
 
     def _stream(self, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]) -> Stream[T]:
-        """Return the results of a call, which `call(streams=...)` makes."""
+        """Return a stream of the items that `call(streams=...)` produces."""
         results = ItemReceiver[T](
             name,
             codec.hint,
@@ -350,11 +377,11 @@ class Node(Handle):
         only: InstanceSelector | None,
         lasts: float = math.inf,
     ) -> Coroutine[Any, Any, bytes] | Stream[bytes]:
-        """Call an endpoint with plain values; the result, or each item, is a JSON text.
+        """Call an endpoint with plain values, returning the result or each item as JSON.
 
         Args:
-            timeout: Longest wait for the result [s].
-            lasts: Longest duration of a stream [s].
+            timeout: Seconds to wait for a unary result.
+            lasts: The maximum duration of a stream, in seconds.
         """
         service, _, function = endpoint.rpartition(".")
         yields = "yields" in (self.discovery.schema(service, function) or {})
@@ -366,19 +393,23 @@ class Node(Handle):
 
     @in_caller
     async def publish(self, topic: str, message: Any) -> int:
-        """Send a message to all subscribers of a topic; return how many there are.
+        """Publish a transient message to all current subscribers of a topic (pub/sub).
 
-        Each group counts as one subscriber, and one of its members receives the message. The
-        message is delivered at most once: it is lost if its subscriber stops or is overloaded.
+        Delivery is at most once: the message is lost if a subscriber stops or is overloaded. Within
+        a group, only one subscriber receives it. If the call is cancelled, some subscribers may
+        still receive the message.
 
         Args:
-            topic: Words joined by dots, e.g. `order.placed`.
-            message: Up to 1 MiB, of any supported type.
+            topic: A dot-separated name, such as `order.placed`.
+            message: A value of any supported type, up to 1 MiB when encoded.
+
+        Returns:
+            The number of subscribers, counting each group as one.
 
         Raises:
-            TypeError: The message cannot be encoded.
-            ValueError: The topic is invalid.
-            LimitError: The message is too long.
+            TypeError: If the message can't be encoded.
+            ValueError: If the topic is invalid.
+            LimitError: If the message is too large.
         """
         data = UNTYPED.encode(message, f"cannot publish to {topic!r}")
         return await in_node(self._messages.publish(topic, data))
@@ -391,44 +422,50 @@ class Node(Handle):
     ) -> MessageReader[Any]: ...
     @any_thread
     def subscribe(self, *patterns: str, type: Any = Any, group: str = "") -> MessageReader[Any]:
-        """Return an async iterator over the messages that are published to these topics.
+        """Return an async iterator over the transient messages published to some topics.
 
-            async with node.subscribe("order.*", type=Order) as messages:
-                async for message in messages: ...
-
-        The subscription starts when you enter the block, or at the first read without one.
-        Services declare their handlers with `Service.on` instead.
+        The subscription starts when you enter it with `async with`, or otherwise at the first read.
+        In a service, declare a handler with `Service.on` instead.
 
         Args:
-            patterns: Topics. `*` replaces one word, `**` any number of words.
-            type: Of the messages. Others are dropped and logged.
-            group: Only one subscriber of each group receives a message. Default: this one always
-                does.
+            patterns: Topic patterns, in which `*` matches one segment and `**` any number.
+            type: The type to decode messages as. Those that don't match are logged and dropped. By
+                default, any value is accepted.
+            group: If set, each message goes to only one of the subscribers with this group name. By
+                default, this subscriber receives every message.
+
+        Example:
+            >>> async with node.subscribe("order.*", type=str) as messages:
+            ...     await node.publish("order.placed", "o-1")
+            ...     await anext(messages)
+            1
+            'o-1'
         """
         return self._messages.subscribe(*patterns, type=type, group=group)
 
     @property
     def id(self) -> str:
-        """The node's id, 32 hex digits. It is kept in the data directory."""
+        """The node's ID as 32 hex digits. With a data directory, it survives restarts."""
         return self._kernel.node_id
 
     @property
     def name(self) -> str:
-        """The node's name, as logs and the command line show it."""
+        """The node's name, as it appears in logs and on the command line."""
         return self._kernel.name
 
     @property
     def address(self) -> str:
-        """HOST:PORT on which the node listens."""
+        """The HOST:PORT at which the node listens."""
         return str(self._kernel.local.address)
 
     @property
     def http_token(self) -> str:
-        """The HTTP API of every node of the cluster requires it. `microos console` prints it.
+        """The bearer token for the HTTP API of every node in the cluster.
 
-        It is empty until the node knows its cluster. No request is allowed then.
+        `microos console` prints it. Until the node has identified its cluster, the token is empty
+        and all requests are denied.
         """
-        import hmac  # Imported here because few programs need it.
+        import hmac  # Imported lazily, because few applications need it.
 
         keyring = self._kernel.keyring
         key = keyring.first if keyring else self._kernel.local.cluster_id
@@ -436,7 +473,7 @@ class Node(Handle):
 
     @property
     def cluster(self) -> str:
-        """The label of the cluster."""
+        """The cluster's label."""
         return self._kernel.settings.cluster
 
     @property
@@ -446,21 +483,25 @@ class Node(Handle):
 
     @any_thread
     def members(self) -> tuple[GossipMember, ...]:
-        """Return all known members including this node, sorted by id. No I/O."""
+        """Return all known members, including this node, sorted by ID. This does no I/O."""
         return self._kernel.members.all()
 
     async def wait_ready(self, timeout: float = math.inf) -> None:
-        """Wait until this node has joined the cluster, has caught up, and holds its own data.
+        """Wait until this node has joined the cluster, caught up, and received its data.
 
-        That means its replicas of the store and its durable events, so a rollout that waits for
-        this on each node loses nothing. The condition latches: once met, it stays met even if a
-        peer fails. Clients hold no data and skip it.
+        Its data consists of its KV replicas and its durable events, so a rolling deployment that
+        waits for this on each node loses nothing. The condition latches: once met, it stays met
+        even if a peer fails. Clients hold no data and skip it.
 
-        The node's durable subscribers have then joined their groups. If it has an account
-        (`auth.client_id`), its first token has been requested.
+        By the time this returns, the node's durable subscribers have joined their consumer groups,
+        and if it has a service account (`auth.client_id`), it has requested its first token.
+        Cancellation only ends the wait.
+
+        Args:
+            timeout: Seconds to wait. There is no limit by default.
 
         Raises:
-            NoQuorumError: The node was not ready within `timeout` seconds; the message says why.
+            NoQuorumError: If the node isn't ready in time. The message says what it is waiting for.
         """
         require_seconds("timeout", timeout)
         clock = self._kernel.runtime.clock
@@ -473,8 +514,8 @@ class Node(Handle):
         waiting = self.event._consumer_groups.waiting()
         if waiting:
             raise NoQuorumError(
-                f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its group "
-                "of subscribers; wait longer, or look at the warnings in the log"
+                f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
+                "consumer group; wait longer, or check the warnings in the log"
             )
         if missing := self._kernel.readiness.missing_data():
             raise NoQuorumError(
@@ -484,18 +525,22 @@ class Node(Handle):
             )
 
     async def wait_failed(self) -> str:
-        """Wait until the node fails because of its own files; return the reason."""
+        """Wait until a storage failure disables this node, and return the reason.
+
+        Cancellation only ends the wait.
+        """
         await self._kernel.readiness.failed.wait()
         return self._kernel.readiness.reason()
 
     async def leave(self) -> None:
-        """Leave the cluster for good, as `microos leave` does. End the block afterwards.
+        """Decommission this node, as `microos leave` does. Exit the node's block afterward.
 
-        Without this call the end of the block only stops the node. A stopped voter with a data
-        directory keeps its vote in the Raft group until `raft.dead_after`.
+        Exiting the block without this call merely stops the node, and a stopped voter with a data
+        directory keeps its Raft vote until `raft.dead_after` has passed. Cancellation doesn't undo
+        the departure once it has started.
 
         Raises:
-            ShutdownError: The node has left without handing over all its data.
+            ShutdownError: If the node left without handing over all of its data.
         """
         await self._kernel.shutdown.leave()
         if self._kernel.shutdown.error is not None:
@@ -503,17 +548,21 @@ class Node(Handle):
 
     @any_thread
     def abort_shutdown(self) -> None:
-        """Make the node's shutdown stop waiting for running handlers and for its data to move.
+        """Make the node's shutdown stop waiting for running handlers and for the data handover.
 
         Call it on a second SIGTERM or SIGINT if your application handles signals itself. It returns
-        immediately and is safe in any thread and in signal handlers. If data is left behind, the
-        node's block raises `ShutdownError`. A call before the shutdown takes effect when it begins.
+        immediately, is thread-safe, and can be called from a signal handler. If data is left
+        behind, the node's block raises `ShutdownError`. If the shutdown hasn't started yet, the
+        call takes effect when it does.
         """
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._kernel.shutdown.abort)
 
     async def wait_left(self) -> None:
-        """Wait until `microos leave` has removed this node. The process should then exit."""
+        """Wait until `microos leave` has decommissioned this node, after which you should exit.
+
+        Cancellation only ends the wait.
+        """
         await self._has_left.wait()
 
     def _confirm_left(self) -> None:
@@ -523,19 +572,23 @@ class Node(Handle):
     async def backup(
         self, *, events: bool = False, stale: bool = False, timeout: float = 10.0
     ) -> bytes:
-        """Return config with history, accounts, rules and durable buckets as a file's contents.
+        """Return a backup of the config and its history, accounts, policy and durable buckets.
 
-        All of it belongs to one position of the log. With a cluster secret, the file is encrypted.
+        The backup is a consistent snapshot at a single position in the Raft log, ready to be
+        written to a file. It is encrypted if the cluster has a secret. Cancelling a backup has no
+        effect on the cluster.
 
         Args:
-            events: Include the durable events.
-            stale: Copy what this node knows, if no majority of the voters answers.
-            timeout: Longest wait for a majority [s].
+            events: If true, include the durable events. Defaults to false.
+            stale: If true, back up this node's local state without confirming it with a quorum, for
+                when none is available. Defaults to false.
+            timeout: Seconds to wait for a quorum. Defaults to 10.
 
         Raises:
-            NoQuorumError: No majority of the voters answered in time.
-            LimitError: There are too many events.
-            RejectedError: This node is a client.
+            NoQuorumError: If a quorum of voters didn't respond in time.
+            UnavailableError: If this node is an observer and lacks the durable buckets.
+            LimitError: If the events are too large for a backup.
+            RejectedError: If this node is a client.
         """
         from microos._node.backup import backup  # Rarely needed.
 
@@ -547,16 +600,22 @@ class Node(Handle):
         )
 
     async def restore(self, data: bytes, *, timeout: float = 30.0) -> None:
-        """Replace the data of the cluster by those that `backup` returned, here or elsewhere.
+        """Replace the cluster's data with a backup from this cluster or another one.
 
-        Locks and in-memory buckets stay as they are. Fencing tokens are above all earlier ones.
-        Changes that other nodes make meanwhile are lost.
+        Locks and in-memory buckets are unaffected, and fencing tokens continue above all earlier
+        ones. Changes that other nodes make during the restore are lost. If the call is cancelled,
+        the data may or may not have been replaced.
+
+        Args:
+            data: A backup, as returned by `backup`.
+            timeout: Seconds to wait for the restore. Defaults to 30.
 
         Raises:
-            NoQuorumError: No majority of the voters answered in time. Nothing was changed.
-            UncertainError: The data were replaced, but this node was not ready again in time.
-            RejectedError: The data are no backup, or were encrypted with another secret, or this
-                node does not vote. Nothing was changed.
+            NoQuorumError: If a quorum of voters didn't respond in time. Nothing was changed.
+            UncertainError: If the data was replaced, but this node didn't become ready again in
+                time.
+            RejectedError: If `data` is not a valid backup or was encrypted with a different secret,
+                or if this node is not a voter. Nothing was changed.
         """
         from microos._node.backup import restore  # Rarely needed.
 
@@ -567,12 +626,12 @@ class Node(Handle):
         log = self.event._log
         if log is None:
             raise RejectedError(
-                f"node {self.name!r} is a client and has no copy of the data; ask a member"
+                f"node {self.name!r} is a client and holds no data; use a member instead"
             )
         return log
 
     def statistics(self) -> NodeStatistics:
-        """Return the node's current state and counters, and every queue with its bound. No I/O."""
+        """Return the node's state, counters, and queue sizes and bounds. This does no I/O."""
         return self._kernel.statistics()
 
     def __repr__(self) -> str:
@@ -588,10 +647,10 @@ async def _call_encoded(
 
 
 def current_node() -> Node:
-    """Return the node of the running handler, else the only open node of the process.
+    """Return the node that is running the current handler, or else the process's only open node.
 
     Raises:
-        RuntimeError: No node is open, or more than one.
+        RuntimeError: If no node is open, or if several are.
     """
     node: Node = current.current_node()
     return node

@@ -1,12 +1,12 @@
-"""`microos.open`.
+"""The implementation of `microos.open`.
 
     async with microos.open(seeds=["10.0.0.1:7946"]) as node:
         await node.wait_ready()
 
-`open` checks the settings, opens the files, starts the node (`_cluster/kernel.py`) and attaches
-the features to its kernel. The node stops when the block ends. `open_in_runtime` does the same in a
-given runtime; the simulator uses it. `opener` is for programs that do not run under trio
-(`microos.aio` and `microos.blocking`).
+`open` validates the settings, opens the node's files, starts the kernel (`_cluster/kernel.py`) and
+attaches the features to it, and then stops the node when the block exits. `open_in_runtime` does
+the same in a given runtime, for the simulator. `opener` is shared with the front ends that don't
+run under trio, `microos.aio` and `microos.blocking`.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ from microos.service._types import is_async
 from microos.settings import Settings
 
 CONNECT_TIMEOUT = 2.0
-"""Longest wait for the cluster when a node opens [s]."""
+"""Seconds that `open` waits for the node to join its cluster."""
 
 SIBLING_TIMEOUT = 10.0
 """Seconds that a worker without seeds waits for the sibling that holds the directory."""
 
 JOIN_LOOK = 0.01
-"""How often a node that opens checks whether it has joined [s]."""
+"""Seconds between polls while `open` waits for the node to join."""
 
 
 def open(
@@ -70,38 +70,45 @@ def open(
     observe: Callable[[str, object], None] | None = None,
     client: bool = False,
 ) -> AbstractAsyncContextManager[Node, None]:
-    """Run a node in this process while the returned block runs (`async with`).
+    """Return an async context manager that runs a node for a trio application.
 
-    When the block ends, the node finishes its running work and hands its data to the remaining
-    nodes for as long as that makes progress. Ctrl-C during this wait, or `node.abort_shutdown()`,
-    cuts it short; cancellation doesn't.
+    Entering it starts the node and waits briefly for it to join the cluster. When the block exits,
+    the node finishes its in-flight work and hands its data over to the remaining nodes, for as long
+    as the handover makes progress. Ctrl-C or `node.abort_shutdown()` cuts this wait short, but
+    cancellation doesn't.
+
+    For asyncio, use `microos.aio.open`; for threads, use `microos.blocking.open`.
 
     Args:
-        services: Services that this process offers while the block runs.
-        seeds: HOST:PORT of some nodes of the cluster, the same list on every node. Without seeds
-            the node creates a new cluster, or joins the other workers of its application: those
-            with the same `data_dir`, or else with the same parent process and service names.
-        settings: Default: `Settings.load()`, which reads preset, file and environment.
-        middleware: Wraps calls, attempts and handlers; the first one is outermost. Mark a function
-            with `microos.middleware` to restrict it to some of these.
-        observe: Called with (source, note) for everything that the node reports. Default: log the
-            notes that matter to operators to the standard library's logger `microos`. If it
-            raises, the error is counted (`observe.failures` in `statistics()`) and logged once,
-            and the node continues.
-        client: Only use the cluster. The node stores no keys and never votes, and members forget it
-            when it stops. Without seeds it joins the node in MICROOS_NODE, else 127.0.0.1:7946.
+        services: The services that this node provides.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster, which should be the same on
+            every node. By default, `settings.seeds` applies. Without any seeds, the node bootstraps
+            a new cluster or joins its application's other workers: those with the same `data_dir`,
+            or else with the same parent process and service names.
+        settings: The node's settings. Defaults to `Settings.load()`, which reads `microos.toml` and
+            the environment.
+        middleware: Functions that wrap calls, attempts and handlers, outermost first. Decorate one
+            with `microos.middleware` to restrict it to some of those stages.
+        observe: A callback that receives the source and the object of every diagnostic event. By
+            default, the events that matter to operators go to the standard library logger
+            `microos`. If the callback raises, the node logs the error once, counts it under
+            `observe.failures` in `statistics()`, and carries on.
+        client: If true, open the node in client mode: it stores no keys and never votes, and
+            members forget it when it stops. A client without seeds joins the node named by
+            MICROOS_NODE, or else 127.0.0.1:7946. Defaults to false.
 
     Raises:
-        NoMemberError: `client` is set without seeds, and no node of the cluster answers. With
-            seeds, a client starts and keeps trying.
-        SettingsError: Lists all wrong settings. No socket has been opened.
-        UnavailableError: The port is in use.
+        NoMemberError: If the node is a client without seeds and no member responds. A client with
+            seeds starts anyway and keeps trying.
+        SettingsError: If any settings are invalid. No socket has been opened.
+        UnavailableError: If the port is in use.
         ShutdownError: On exit, if the node stopped before it had handed over its data. It replaces
-            a cancellation, Ctrl-C or `sys.exit(0)`; any other exception gets it as a note.
-        StorageError: The data directory belongs to another cluster, or is in use by a daemon,
-            another application or another node of this process.
-        RuntimeError: The block does not run under trio.
-        TypeError: One of `services` is not a `Service`.
+            a cancellation, Ctrl-C or `sys.exit(0)`, and is attached as a note to any other
+            exception.
+        StorageError: If the data directory belongs to another cluster, or is in use by a daemon,
+            another application or another node in this process.
+        RuntimeError: If the block isn't running under trio.
+        TypeError: If one of `services` is not a `Service`.
     """
     open_for = opener(services, seeds, settings, middleware, observe, client)
     return cast(AbstractAsyncContextManager[Node, None], open_for(in_own_loop))
@@ -117,15 +124,15 @@ def opener(
     *,
     may_share: bool = True,
 ) -> Callable[[MakeAdapter], AbstractAsyncContextManager[Node]]:
-    """Check the arguments of `open`; return a function that opens the node for a program.
+    """Validate the arguments of `open`, and return a function that opens the node.
 
     Args:
-        may_share: Whether other processes of the application may share the node's directory.
+        may_share: Whether the application's other processes may share the node's directory.
     """
     for service in services:
         if not isinstance(service, Service):
             raise TypeError(
-                f"microos.open expects services, found a value of type {type(service).__name__}; "
+                f"microos.open expected services, got a value of type {type(service).__name__}; "
                 "pass each microos.Service separately, and settings as settings=..."
             )
     given: dict[str, Any] = {"seeds": seeds} if seeds else {}
@@ -146,10 +153,10 @@ def opener(
 
 
 def _reporting(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
-    """Return a function that reports notes, and keeps them for `node.logs`.
+    """Return an observer that records diagnostic events for `node.logs`.
 
-    Args:
-        observe: Default: log the notes that matter to operators.
+    It forwards them to `observe` if there is one, and otherwise logs those that matter to
+    operators.
     """
     notes = DiagnosticConverter()
 
@@ -175,14 +182,14 @@ async def _open_system(  # det: closed by its own `async with`
 ) -> AsyncIterator[Node]:
     if not trio.lowlevel.in_trio_run():
         raise RuntimeError(
-            "microos.open needs a running trio program, and there is none; use microos.aio.open "
-            "with asyncio, microos.blocking.open in threads, or start the program with "
+            "microos.open must be called under trio; use microos.aio.open with asyncio or "
+            "microos.blocking.open in threads, or start the application with "
             "trio.run(main)"
         )
     node = None
 
     def keep_in_use(disk: SystemDisk) -> None:
-        # Otherwise the next process would end sessions that still protect threads of this one.
+        # Otherwise, the next process would expire sessions that still protect our threads.
         if node is not None and not node._kernel.shutdown.leases.has_code_ended:
             disk.keep_in_use()
 
@@ -197,12 +204,12 @@ async def _open_system(  # det: closed by its own `async with`
         clock = SystemClock()
         is_shared = sharing is not None and disk is not None
         runtime = system(clock, disk or MemoryDisk().attach(), observe, is_shared=is_shared)
-        # Some commands need the log, so the command line must find the directory's member.
+        # Some commands need the Raft log, so the CLI must reach the directory's member.
         has_socket = sharing is None or is_shared
         async with open_in_runtime(
             runtime, settings, services, middleware, program, stop=True, has_socket=has_socket
         ) as node:
-            # Not a system task of trio: its exception would end the whole run as an internal error.
+            # Avoid trio's system tasks, whose exceptions crash the whole run as internal errors.
             clock.spawn = node._kernel.tasks.spawn
             if not current.nodes:
                 names = [(service.name, service.version) for service in services]
@@ -213,9 +220,9 @@ async def _open_system(  # det: closed by its own `async with`
                 for endpoint in service._endpoints.values()
                 if is_async(endpoint.handler)
             }
-            if handlers and node._for_program is node:
+            if handlers and node._for_application is node:
                 from microos._portal.blocked_loop import (
-                    BlockedLoopDetector,  # A node alone needs none.
+                    BlockedLoopDetector,  # Only needed when there are handlers.
                 )
 
                 node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
@@ -231,10 +238,10 @@ async def _open_system(  # det: closed by its own `async with`
             else:
                 await _join(node)
             if settings.trace.zipkin or settings.trace.otlp:
-                from microos.trace._export import exporters_of  # Few programs need it.
+                from microos.trace._export import exporters_of  # Rarely needed.
 
                 node.trace._exporters = exporters_of(settings.trace, runtime.observe)
-            current.register_node(node._for_program)
+            current.register_node(node._for_application)
             metrics = partial(_metrics_of, node)
             registry.add_source(metrics)
             recorders.append(node._kernel.telemetry.recorder)
@@ -243,11 +250,11 @@ async def _open_system(  # det: closed by its own `async with`
             try:
                 yield node
             finally:
-                if process != forks.process and node._for_program is node:
+                if process != forks.process and node._for_application is node:
                     forks.exit_child(sys.exception())
                 registry.remove_source(metrics)
                 recorders.remove(node._kernel.telemetry.recorder)
-                current.unregister_node(node._for_program)
+                current.unregister_node(node._for_application)
                 for exporter in node.trace._exporters:
                     exporter.stop()
                 if sharing is not None:
@@ -262,12 +269,12 @@ async def _enter_directory(
     *,
     may_share: bool,
 ) -> tuple[SystemDisk | None, DirectorySharing | None]:
-    """Return the node's directory if this process holds it, and its part among the workers.
+    """Return the data directory, if this process holds it, and the state shared among workers.
 
     Both are released when `stack` unwinds.
     """
     siblings, disk = None, None
-    # Each node needs a join token of its own, so workers can't share one.
+    # Each node needs its own join token, so such workers can't share a directory.
     if may_share and not settings.client and not settings._uses_tokens:
         siblings, disk = await Siblings.enter(settings, [service.name for service in services])
     elif settings.data_dir is not None:
@@ -292,10 +299,10 @@ async def _run_member(
     disk: SystemDisk,
     body: Callable[[Kernel], Awaitable[None]],
 ) -> None:
-    """Run the member of a shared directory beside this process's own node, while `body` runs."""
+    """Run a shared directory's member alongside this process's own node until `body` returns."""
 
     def observe_once(source: str, note: object) -> None:
-        if source not in ("gossip", "ring"):  # The process's own node reports the same.
+        if source not in ("gossip", "ring"):  # The process's own node already reports these.
             observe(source, note)
 
     clock = SystemClock()
@@ -306,7 +313,7 @@ async def _run_member(
 
 
 def _metrics_of(node: Node) -> Sequence[Family]:
-    """Return the metrics of a node, in any thread. There are none while it stops."""
+    """Collect a node's metrics from any thread. A stopping node has none."""
     if trio.lowlevel.in_trio_run():
         return node.metrics.collect()
     try:
@@ -316,10 +323,10 @@ def _metrics_of(node: Node) -> Sequence[Family]:
 
 
 async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> None:
-    """Wait a moment until a client has found the cluster, so that it can be used at once.
+    """Wait briefly for a client to find the cluster, so that it is usable immediately.
 
     Raises:
-        NoMemberError: `must_connect` is set, and no node of the cluster has answered in time.
+        NoMemberError: If `must_connect` is set and no member responded in time.
     """
     clock = node._kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
@@ -338,9 +345,9 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
 
 
 async def _join(node: Node) -> None:
-    """Wait a moment until a member has joined its cluster, so that it can be used at once.
+    """Wait briefly for a member to join its cluster, so that it is usable immediately.
 
-    Do not wait if no seed answers: this node may be the first.
+    If no seed responds, return early, because this node may be the first.
     """
     kernel, clock = node._kernel, node._kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
@@ -361,14 +368,14 @@ async def open_in_runtime(  # det: closed by its own `async with`
     stop: bool = False,
     has_socket: bool = False,
 ) -> AsyncIterator[Node]:
-    """Run one node in the given runtime until the block ends.
+    """Run a node in the given runtime until the block exits.
 
-    If a task of the node fails, the block is cancelled and raises that exception.
+    If one of the node's tasks fails, the block is cancelled and that exception is raised.
 
     Args:
-        stop: Stop the node cleanly when the block ends. False simulates a crash, unless the node
-            has already stopped or left.
-        has_socket: Take the commands of this user from a Unix socket, unless the node is a client.
+        stop: Whether to shut down gracefully on exit. If false, exiting simulates a crash, unless
+            the node has already stopped or left.
+        has_socket: Whether to serve the control socket for this user. Clients never do.
     """
 
     settings = settings._with_token()
@@ -378,7 +385,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
             return None
         try:
             return LocalListener(settings.cluster, str(address), settings.data_dir)
-        except OSError as error:  # The node works without it as well.
+        except OSError as error:  # The socket is a convenience, so don't fail over it.
             runtime.observe("node", NoLocalSocket(str(error)))
             return None
 
@@ -390,7 +397,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
 
     async def run_tasks() -> None:
         nonlocal tasks
-        # Shielded from a cancellation of the block: the node needs its tasks to stop cleanly.
+        # The node needs its tasks to shut down gracefully, so shield them from the block's
+        # cancellation.
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as tasks:
                 nursery_open.set()
@@ -443,10 +451,10 @@ async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
 
 
 def _unwrapped(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the only exception in a group, as it was raised, or the group if there are several.
+    """Unwrap a group that holds a single exception.
 
-    Cancellations are ignored beside other exceptions. So a block that raises while it is being
-    cancelled propagates its own exception.
+    Cancellations don't count if there are other exceptions, so a block that raises while it is
+    being cancelled propagates its own exception.
     """
     _, others = group.split(trio.Cancelled)
     return unwrap_group(others or group)

@@ -20,14 +20,14 @@ from microos.settings import Settings
 
 
 async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
-    """Begin a new epoch of the cluster with the state in a data directory.
+    """Start a new cluster epoch from the state in a data directory.
 
     Args:
-        directory: It must exist.
-        confirmed: False: only report what would happen.
+        directory: An existing data directory.
+        confirmed: If false, this is a dry run that only reports what would happen.
 
     Raises:
-        StorageError: The directory is in use, or contains no state.
+        StorageError: If the directory is in use or contains no state.
     """
     disk = await SystemDisk.at(directory)
     try:
@@ -40,10 +40,10 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
 async def recover_in_runtime(
     runtime: Runtime, directory: Path, *, confirmed: bool
 ) -> RecoveryReport:
-    """Do the same with the disk of a runtime."""
+    """Like `recover`, but on the disk of the given runtime."""
     identity = await load_identity(runtime.disk)
     label = identity.label if identity is not None else ""
-    # The node never starts. Its features register the replicated machines.
+    # The node is never started. It is only built so that its features register their machines.
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
     kernel = Kernel(await open_local_node(runtime, settings))
     try:

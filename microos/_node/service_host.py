@@ -24,7 +24,7 @@ class ServiceHost:
     """Runs handlers, health checks and leader tasks in the right thread.
 
     Args:
-        program: Runs `async def` functions and middleware.
+        application: Runs `async def` functions and middleware.
         threads: Runs `def` functions.
     """
 
@@ -69,7 +69,9 @@ class ServiceHost:
             self._kernel.calls.serve(name, self._handlers[name])
 
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
-        """Return an endpoint that is already being served as a receiver of messages or events."""
+        """Wrap an endpoint that is already being served so that it can receive messages or
+        events.
+        """
         second = [parameter.kind for parameter in endpoint.parameters[1:]]
         return MessageSubscriber(
             self._handlers[endpoint.name],

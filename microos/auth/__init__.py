@@ -1,4 +1,6 @@
-"""Accounts, tokens, logins and rules of the cluster: `node.auth`."""
+"""Authentication and authorization (`node.auth`): accounts, tokens, logins and the access
+policy.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -23,13 +23,21 @@ PASSWORD_MIN = 8
 
 NAME = re.compile(r"[A-Za-z0-9._@-]{1,255}")
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
-"""As in RFC 6749."""
+"""The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
 
 
 class Account(msgspec.Struct, frozen=True):
-    """A user, a service, or an OAuth client through which users log in."""
+    """A user, a service, or an OAuth client through which users log in.
+
+    Example:
+        >>> _ = await node.auth.accounts.create("billing", scopes=["orders:read"])
+        >>> account = node.auth.accounts.get("billing")
+        >>> account.scopes, account.is_user
+        (('orders:read',), False)
+    """
 
     name: str
+    """The account's unique name, in lowercase."""
     scopes: tuple[str, ...]
     """The scopes that its tokens may carry."""
     redirects: tuple[str, ...]
@@ -41,15 +49,23 @@ class Account(msgspec.Struct, frozen=True):
     is_user: bool
     """Whether it belongs to a person who uses the login page."""
     is_disabled: bool
+    """Whether it is disabled, in which case it cannot authenticate."""
     version: int
-    """Increases with every change."""
+    """A counter that increases with every change to the account."""
 
 
 class Accounts(Handle):
-    """The cluster's accounts, available as `node.auth.accounts`.
+    """The cluster's accounts, available as `node.auth.accounts`. Don't instantiate it.
 
-    Every node holds a replica, so reads need no I/O. A change waits up to `timeout` seconds for its
-    commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    Every node holds a replica, so reads need no I/O. Writes go through the Raft log and can raise
+    `NoQuorumError`, `UncertainError` or `OverloadedError`. If one is cancelled, it may or may not
+    take effect.
+
+    Example:
+        >>> secret = await node.auth.accounts.create("billing", scopes=["orders:read"])
+        >>> (await node.auth.accounts.authenticate("billing", secret)).name
+        'billing'
+        >>> await node.auth.accounts.delete("billing")
     """
 
     def __init__(self, driver: AuthDriver) -> None:
@@ -59,13 +75,16 @@ class Accounts(Handle):
 
     @any_thread
     def list(self) -> tuple[Account, ...]:
-        """Return all accounts, sorted by name. No I/O."""
+        """Return all accounts, sorted by name."""
         accounts = tuple(self._machine.accounts.values())
         return tuple(sorted(map(without_secret, accounts), key=lambda account: account.name))
 
     @any_thread
     def get(self, name: str) -> Account:
-        """Return the account called `name`. No I/O.
+        """Return an account by name.
+
+        Args:
+            name: The account's name, in any case.
 
         Raises:
             ConflictError: If there is no such account (`absent`).
@@ -89,16 +108,20 @@ class Accounts(Handle):
         metadata: Mapping[str, str] | None = None,
         timeout: float = TIMEOUT,
     ) -> str:
-        """Create an account and return its secret, of which the cluster keeps only a hash.
+        """Create an account and return its secret. The cluster stores only a hash of it.
 
         Args:
-            name: Unique in the cluster, and case-insensitive.
-            secret: The password or client secret; random by default. An empty string creates a
-                public client, such as a single-page application, through which users can log in.
-            scopes: The scopes that its tokens may carry. `admin` grants every admin operation.
-            user: Whether the account belongs to a person who uses the login page.
+            name: A unique, case-insensitive name of up to 255 letters, digits and `._-@`.
+            secret: The password or client secret, which is random by default. An empty string
+                creates a public client, such as a single-page application, through which users can
+                log in.
+            scopes: The scopes that its tokens may carry; none by default. `admin` grants every
+                admin operation.
+            user: Whether the account belongs to a person who uses the login page. Defaults to
+                false.
             redirects: The redirect URIs that this client may use: HTTPS, or HTTP on localhost.
-            metadata: Claims to copy into its tokens.
+            metadata: String claims to copy into its tokens.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             ConflictError: If the name is taken (`exists`).
@@ -122,14 +145,24 @@ class Accounts(Handle):
         disabled: bool | None = None,
         timeout: float = TIMEOUT,
     ) -> None:
-        """Change an account. Properties that you leave at None keep their values.
+        """Change an account. Properties that you leave as None keep their values.
 
         Changing the secret, removing a scope or disabling the account immediately invalidates its
         tokens.
 
+        Args:
+            name: The account's name.
+            secret: A new password or client secret.
+            scopes: The new set of scopes, which replaces the current one.
+            redirects: The new set of redirect URIs.
+            metadata: The new claims to copy into its tokens.
+            disabled: True to disable the account, or false to enable it again.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
         Raises:
             ConflictError: If there is no such account (`absent`), or it was changed concurrently.
             RejectedError: If the change would leave an enforced policy without an administrator.
+            ValueError: If an argument is invalid.
         """
         present = self._stored(name)
         account = with_properties(
@@ -150,6 +183,10 @@ class Accounts(Handle):
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
         """Delete an account and invalidate its tokens.
 
+        Args:
+            name: The account's name.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
         Raises:
             ConflictError: If there is no such account (`absent`).
             RejectedError: If this would leave an enforced policy without an administrator.
@@ -159,34 +196,41 @@ class Accounts(Handle):
         await self._log.submit(DeleteAccount(self._log.about(), name), timeout)
 
     async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
-        """Return the account if `secret` is correct. An unknown name takes as long to reject.
+        """Check an account's credentials, and return the account if they are correct.
+
+        An unknown name takes as long to reject as a wrong secret, so timing doesn't reveal which
+        accounts exist.
 
         Args:
-            address: The address of the client that sent the secret, or an empty string for a local
-                process. After ten failures for an account, that client is limited to one attempt
-                every ten seconds. By default, attempts are not rate-limited.
+            name: The account's name.
+            secret: The password or client secret to check.
+            address: The IP address of the client that sent the secret, or an empty string for a
+                local process. After ten failures for an account, that client is limited to one
+                attempt every ten seconds. By default, attempts are not rate-limited.
 
         Raises:
             UnauthorizedError: If the name or the secret is wrong (`invalid_client`).
-            OverloadedError: If `address` has sent too many wrong secrets (`rate_limit`).
+            OverloadedError: If `address` has made too many failed attempts (`rate_limit`).
         """
         return without_secret(await self._driver.secrets.authenticate(name, secret, address))
 
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
-        """Give an account the scope `admin` and a new secret, and return that secret.
+        """Give an account the `admin` scope and a new secret, and return that secret.
 
-        This restores access after all administrators' secrets have been lost. The account is
-        created if it doesn't exist.
+        This restores access after all administrators' secrets have been lost.
 
         Args:
-            proof: Proves knowledge of the cluster secret. `microos account recover` computes it.
+            name: The account to recover. It is created if it doesn't exist.
+            proof: Proof of knowledge of the cluster secret, as computed by `microos account
+                recover`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            UnauthorizedError: If the proof is wrong (`unauthenticated`).
+            UnauthorizedError: If the proof is invalid (`unauthenticated`).
         """
         if not passwords.proves(self._driver.issuer.keyring(), name, proof):
             raise UnauthorizedError(
-                f"account {name!r}: the cluster secret is wrong; pass that of this cluster",
+                f"account {name!r}: the cluster secret is wrong; use this cluster's secret",
                 reason="unauthenticated",
             )
         present = self._machine.accounts.get(checked_name(name))
@@ -197,18 +241,18 @@ class Accounts(Handle):
         return secret
 
     def _expect_other_admin(self, name: str) -> None:
-        """Raise a RejectedError if only this account can change the enforced rules."""
+        """Raise `RejectedError` if the policy is enforced and this is its only administrator."""
         admins = [a.name for a in self._machine.accounts.values() if can_administrate(a)]
         if self._machine.mode == "enforce" and admins == [name]:
             raise RejectedError(
-                f"the account {name!r} is the last one with the scope 'admin', so no command could "
-                "change the rules later; give another account this scope first"
+                f"the account {name!r} is the last one with the scope 'admin', so nobody could "
+                "change the policy afterward; give another account this scope first"
             )
 
     async def _with_secret(self, account: StoredAccount, secret: str) -> StoredAccount:
-        """Return the account with the hash of a secret."""
+        """Return a copy of the account that stores the hash of `secret`."""
         if account.is_user and len(secret) < PASSWORD_MIN:
-            raise ValueError(f"a password needs at least {PASSWORD_MIN} characters")
+            raise ValueError(f"a password must have at least {PASSWORD_MIN} characters")
         hash = await self._driver.secrets.hashed(secret) if secret else ""
         return msgspec.structs.replace(account, secret=hash)
 
@@ -228,16 +272,12 @@ def without_secret(stored: StoredAccount) -> Account:
 
 
 def checked_name(name: str) -> str:
-    """Return the name of an account in lower case.
-
-    Raises:
-        TypeError, ValueError: No account can have it.
-    """
+    """Validate an account name and return it in lowercase."""
     require_str("name", name)
     if not NAME.fullmatch(name):
         raise ValueError(
-            f"an account name consists of letters, digits and . _ - @, up to {limits.LABEL_LENGTH} "
-            f"characters; found {name!r}"
+            f"an account name must consist of up to {limits.LABEL_LENGTH} letters, digits and "
+            f". _ - @, got {name!r}"
         )
     return name.lower()
 
@@ -248,16 +288,12 @@ def with_properties(
     redirects: Collection[str],
     metadata: Mapping[str, str] | None,
 ) -> StoredAccount:
-    """Return the account with other properties.
-
-    Raises:
-        TypeError, ValueError: One of them is not valid.
-    """
+    """Validate the given properties and return a copy of the account that has them."""
     require_list("scopes", scopes)
     require_list("redirects", redirects)
     for scope in scopes:
         if not SCOPE.fullmatch(scope):
-            raise ValueError(f"a scope is a word such as orders:write, found {scope!r}")
+            raise ValueError(f"expected a scope such as orders:write, got {scope!r}")
     for redirect in redirects:
         check_redirect(redirect)
     changed = msgspec.structs.replace(
@@ -273,21 +309,21 @@ def with_properties(
 
 
 def require_list(argument: str, values: Collection[str] | None) -> None:
-    """Raise a TypeError for a single text. Otherwise each of its characters would be an item."""
+    """Reject a bare string, which would otherwise be treated as a collection of characters."""
     if isinstance(values, str):
-        raise TypeError(f"{argument} must be a list of texts, found the text {values!r}")
+        raise TypeError(f"{argument} must be a list of strings, got the string {values!r}")
 
 
 def check_redirect(url: str) -> None:
-    """Raise a ValueError unless a login may return to this URL: https, or http on this machine."""
+    """Raise `ValueError` unless a redirect URI uses HTTPS, or HTTP on the loopback interface."""
     parts = urlsplit(url)
     is_local = parts.scheme == "http" and parts.hostname in ("localhost", "127.0.0.1", "::1")
     if not (parts.scheme == "https" or is_local) or not parts.hostname or parts.fragment:
         raise ValueError(
-            f"a redirect URL begins with https://, or with http://localhost, found {url!r}"
+            f"a redirect URL must start with https:// or http://localhost, got {url!r}"
         )
 
 
 def can_administrate(account: StoredAccount) -> bool:
-    """Return whether commands with this account can change the rules."""
+    """Return whether this account can authenticate and then change the policy."""
     return ADMIN in account.scopes and bool(account.secret) and not account.is_disabled

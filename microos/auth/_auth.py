@@ -4,8 +4,8 @@
     token = await node.auth.issue("billing", secret)
     await node.auth.policy.allow("orders.*", source="web")
 
-Every node holds a replica of the accounts and public keys, so it can handle tokens locally.
-Only logins, revocations and changes to accounts or rules go through the replicated log.
+Every node holds a replica of the accounts and public keys, so it can issue and verify tokens
+locally. Only logins, revocations and changes to accounts or rules go through the Raft log.
 
 A service whose settings name an account (`auth.client_id`) always holds a valid token. Its calls
 carry that token, except for calls on behalf of a user, which carry the user's.
@@ -34,7 +34,21 @@ from microos.errors import UnauthorizedError
 
 
 class Auth(Handle):
-    """Issues, verifies and revokes access tokens. It is available as `node.auth`."""
+    """Issues, verifies and revokes JWT access tokens (RFC 9068).
+
+    It is available as `node.auth`; don't instantiate it. Tokens require the `auth` extra and a
+    cluster secret. If `revoke` or `rotate` is cancelled, it may or may not take effect; the other
+    methods are always safe to cancel.
+
+    Example:
+        >>> settings = microos.Settings.local(secret=microos.auth.generate_secret())
+        >>> async with microos.aio.open(settings=settings) as node:
+        ...     secret = await node.auth.accounts.create("billing", scopes=["orders:read"])
+        ...     token = await node.auth.issue("billing", secret)
+        ...     identity = await node.auth.verify(token.access_token)
+        >>> identity.name, sorted(identity.scopes)
+        ('billing', ['orders:read'])
+    """
 
     accounts: Accounts
     """The accounts of users and services."""
@@ -71,10 +85,13 @@ class Auth(Handle):
         """Authenticate an account with its secret, and return an access token for it.
 
         Args:
+            name: The account's name.
+            secret: Its password or client secret.
             scopes: A subset of the account's scopes; all of them by default.
             audience: The services that may accept the token; any service by default.
             ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
-            address: As for `accounts.authenticate`.
+            address: The client's IP address, for rate limiting as in `accounts.authenticate`. By
+                default, attempts are not rate-limited.
             issuer: The URL of the authorization server that returns the token, for its `iss` claim;
                 `issuer()` by default. Every node accepts the token in either case.
 
@@ -82,19 +99,25 @@ class Auth(Handle):
             TypeError, ValueError: If an argument is invalid.
             UnauthorizedError: If the name or the secret is wrong (`invalid_client`), or the account
                 lacks a requested scope (`invalid_scope`).
-            OverloadedError: If `address` has sent too many wrong secrets.
-            NoQuorumError: If this node has been partitioned for longer than a token lives, and so
-                cannot tell whether the account still exists.
+            OverloadedError: If `address` has made too many failed attempts.
+            RejectedError: If the cluster has no secret.
+            NoQuorumError: If this node has been partitioned for longer than the maximum token TTL,
+                and so cannot tell whether the account still exists.
         """
         require_list("scopes", scopes)
         require_list("audience", audience)
         if ttl is not None and not ttl >= 1.0:
-            raise ValueError(f"ttl must be at least 1 s, found {ttl!r}")
+            raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
         account = await self._secrets.authenticate(name, secret, address)
         return await self._issuer.issue(account, scopes, audience=audience, ttl=ttl, issuer=issuer)
 
     async def verify(self, token: str) -> Identity:
-        """Return the identity that a token proves. This needs no I/O unless its signing key is new.
+        """Verify an access token and return the identity that it proves.
+
+        This needs no I/O unless the token's signing key is new to this node.
+
+        Args:
+            token: The encoded JWT, without a `Bearer` prefix.
 
         Raises:
             UnauthorizedError: If the token is invalid (`unauthenticated`); the message says why.
@@ -104,13 +127,16 @@ class Auth(Handle):
     async def revoke(
         self, token: str, *, client: str | None = None, timeout: float = TIMEOUT
     ) -> None:
-        """Revoke an access or refresh token, together with all other tokens of its login.
+        """Revoke an access or refresh token, together with all other tokens from the same login.
 
-        Every node rejects them within about a second. An invalid token is ignored.
+        Every node rejects them within about a second.
 
         Args:
-            client: The account of the OAuth client that requests the revocation. It needs the scope
-                `admin` to revoke another client's tokens. By default, any token can be revoked.
+            token: The token to revoke. An invalid one is ignored.
+            client: The account of the OAuth client that requests the revocation. It needs the
+                `admin` scope to revoke another client's tokens. By default, any token can be
+                revoked.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             UnauthorizedError: If the token belongs to another client (`unauthorized_client`).
@@ -130,16 +156,19 @@ class Auth(Handle):
             if login is None:
                 return
             name, owner = login.account, login.client
-        asking = None if client in (None, owner) else self.accounts.get(client)
-        # A program without a secret has not proved that it is this client.
-        if asking is not None and not (ADMIN in asking.scopes and asking.has_secret):
+        requester = None if client in (None, owner) else self.accounts.get(client)
+        # A public client has no secret, so it hasn't proved its identity.
+        if requester is not None and not (ADMIN in requester.scopes and requester.has_secret):
             raise UnauthorizedError(
                 f"the token belongs to {owner!r}, not to {client!r}", reason="unauthorized_client"
             )
         await self._log.submit(RevokeAccess(self._log.about(client or ""), id, name), timeout)
 
     async def token(self, *, timeout: float = TIMEOUT) -> str:
-        """Return this service's own token (`auth.client_id`), waiting up to `timeout` seconds.
+        """Return the access token of this node's service account (`auth.client_id`).
+
+        Args:
+            timeout: Seconds to wait if there is no valid token yet. Defaults to 5.
 
         Raises:
             RejectedError: If the settings name no account.
@@ -149,7 +178,7 @@ class Auth(Handle):
         return await self._own_token.get(timeout)
 
     def issuer(self) -> str:
-        """Return the default `iss` claim: `auth.issuer`, or else the cluster's label and id."""
+        """Return the default `iss` claim: `auth.issuer`, or else the cluster's label and ID."""
         return self._issuer.name()
 
     def keys(self) -> dict[str, Any]:
@@ -160,6 +189,9 @@ class Auth(Handle):
         """Rotate the signing key. Tokens signed with the old key remain valid until they expire.
 
         The key is also rotated automatically every 30 days.
+
+        Args:
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
         await self._issuer.rotate(timeout)
 
@@ -168,6 +200,9 @@ class Auth(Handle):
         """Return recent logins and changes to accounts, rules, keys and machines, newest first.
 
         Every node holds the same records, so this needs no I/O.
+
+        Args:
+            limit: The maximum number of records to return. Defaults to 100.
         """
         trails = [self._machine.audit, self._machine.login_audit]
         if self._kernel.admission is not None:

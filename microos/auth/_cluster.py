@@ -19,17 +19,27 @@ from microos.auth._log import TIMEOUT
 from microos.errors import RejectedError
 
 JOIN_TOKEN_TTL_MAX = 1e9
-"""The maximum lifetime of a join token, in seconds."""
+"""The maximum TTL of a join token, in seconds."""
 
 
 class AdmittedMachine(msgspec.Struct, frozen=True):
-    """A machine that joined the cluster with a join token."""
+    """A machine that joined the cluster with a join token.
+
+    Example:
+        >>> settings = microos.Settings.local(name="first", bootstrap="tokens", data_dir="data")
+        >>> async with microos.aio.open(settings=settings) as node:
+        ...     await node.wait_ready()
+        ...     machines = node.auth.cluster.machines()
+        >>> [(machine.name, machine.is_revoked) for machine in machines]
+        [('first', False)]
+    """
 
     name: str
     """The name of its node."""
     node: str
-    """The id of its node."""
+    """The ID of its node."""
     address: str
+    """The HOST:PORT of its node."""
     services: tuple[str, ...]
     """The services that it may announce; empty if it may announce any."""
     joined: float
@@ -43,9 +53,17 @@ class AdmittedMachine(msgspec.Struct, frozen=True):
 class ClusterCredentials(Handle):
     """The credentials of the cluster's machines, available as `node.auth.cluster`.
 
-    Except for `machines`, these methods raise `RejectedError` if the cluster uses a shared secret
-    instead of join tokens. A change waits up to `timeout` seconds for its commit, and otherwise
-    raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    Don't instantiate it. Except for `machines`, its methods raise `RejectedError` if the cluster
+    uses a shared secret instead of join tokens. Writes go through the Raft log and can raise
+    `NoQuorumError`, `UncertainError` or `OverloadedError`. If one is cancelled, it may or may not
+    take effect.
+
+    Example:
+        >>> settings = microos.Settings.local(name="first", bootstrap="tokens", data_dir="data")
+        >>> async with microos.aio.open(settings=settings) as node:
+        ...     await node.wait_ready()
+        ...     token = await node.auth.cluster.create_join_token(services=["orders"], ttl=600.0)
+        >>> settings = microos.Settings(join_token=token)  # On the new machine.
     """
 
     def __init__(self, kernel: Kernel) -> None:
@@ -64,25 +82,33 @@ class ClusterCredentials(Handle):
         Args:
             services: The only services that the machine may announce. By default, it is
                 unrestricted.
-            ttl: Seconds until the token expires.
-            uses: The number of machines that can join with the token.
+            ttl: Seconds until the token expires. Defaults to one hour.
+            uses: The number of machines that can join with the token. Defaults to 1.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Raises:
+            ValueError: If an argument is out of range.
         """
         require_list("services", services)
         require_seconds("ttl", ttl)
         require_count("uses", uses)
         if not 1 <= ttl <= JOIN_TOKEN_TTL_MAX:
-            raise ValueError(f"ttl must be 1 to {JOIN_TOKEN_TTL_MAX:g} s, found {ttl!r}")
+            raise ValueError(f"ttl must be 1 to {JOIN_TOKEN_TTL_MAX:g} s, got {ttl!r}")
         if not uses:
-            raise ValueError("uses must be at least 1, found 0")
+            raise ValueError("uses must be at least 1, got 0")
         if "" in services:
             raise ValueError("services contains an empty name; leave it out to allow all services")
         return await self._admission().create_token(services, ttl, uses, timeout)
 
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
-        """Permanently revoke a machine, identified by the name or id of its node.
+        """Permanently revoke a machine's membership.
 
-        All members disconnect from it and rotate the key that it knows. Unused join tokens are
+        All members disconnect from it and rotate the key that it holds. Unused join tokens are
         invalidated too, because the machine may have created them.
+
+        Args:
+            node: The name or ID of the machine's node.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             ConflictError: If `node` doesn't identify exactly one member.
@@ -94,6 +120,9 @@ class ClusterCredentials(Handle):
         """Rotate the keys for traffic, certificates, stored secrets and backups, without downtime.
 
         Traffic and certificate keys are also rotated automatically every day.
+
+        Args:
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
         await self._admission().rotate(timeout)
 
@@ -104,7 +133,7 @@ class ClusterCredentials(Handle):
 
     @any_thread
     def machines(self) -> tuple[AdmittedMachine, ...]:
-        """Return the machines that joined with a token, including revoked ones. No I/O."""
+        """Return the admitted machines, including revoked ones. This does no I/O."""
         admission = self._kernel.admission
         if admission is None:
             return ()
@@ -124,7 +153,7 @@ class ClusterCredentials(Handle):
     def _admission(self) -> Admission:
         if self._kernel.admission is None:
             raise RejectedError(
-                "this cluster has no join tokens; start the first node of a new one with "
+                "this cluster does not use join tokens; start the first node of a new one with "
                 "bootstrap=tokens"
             )
         return self._kernel.admission

@@ -93,7 +93,7 @@ class AuthDriver(Handle):
                 end()
 
     async def _run(self) -> None:
-        """Load the stored rules, then keep the service's own token valid."""
+        """Load the stored rules, then keep the service account's token valid."""
         self._on_event(None)
         has_account = bool(self._settings.client_id)
         if has_account or not self._access.is_known:
@@ -105,6 +105,6 @@ class AuthDriver(Handle):
             self.own_token.has_tried.set()
 
     async def _learn(self, timeout: float) -> None:
-        """Apply all accounts and rules that were committed before."""
+        """Wait until all previously committed accounts and rules have been applied."""
         await self._kernel.log.barrier(timeout=timeout)
         self._access.is_known = True

@@ -1,6 +1,7 @@
-"""Issues access tokens, and checks them.
+"""Issues and verifies access tokens.
 
-Any node does both without a message. Only a new signing key, every 30 days, goes through the log.
+Any node can do both without contacting another. Only a new signing key, once every 30 days, goes
+through the Raft log.
 """
 
 from __future__ import annotations
@@ -30,34 +31,45 @@ from microos.raft.diagnostics import LeaderChanged
 from microos.settings import AuthSettings
 
 KEY_ROTATION_INTERVAL = 30 * 24 * 3600.0
-"""A signing key is replaced after this time [s]."""
+"""The age in seconds at which a signing key is replaced."""
 
 KEY_PAUSE = 1.0
-"""A node looks for an unknown signing key at most once in this time [s]."""
+"""The minimum number of seconds between lookups of unknown signing keys."""
 
 KEY_TIMEOUT = 5.0
-"""Longest wait until a new signing key is in the log [s]."""
+"""Seconds to wait for a new signing key to be committed."""
 
 
 class Token(msgspec.Struct, frozen=True):
-    """The answer to a request for a token."""
+    """An OAuth 2 token response, as returned by `Auth.issue`. Its `repr` omits the tokens.
+
+    Example:
+        >>> settings = microos.Settings.local(secret=microos.auth.generate_secret())
+        >>> async with microos.aio.open(settings=settings) as node:
+        ...     secret = await node.auth.accounts.create("billing", scopes=["orders:read"])
+        ...     token = await node.auth.issue("billing", secret, ttl=600)
+        >>> token.expires_in, token.scopes
+        (600, ('orders:read',))
+    """
 
     access_token: str
+    """The signed JWT, to be sent as a bearer token."""
     expires_in: int
-    """Lifetime [s]."""
+    """The access token's TTL in seconds."""
     scopes: tuple[str, ...]
+    """The scopes that the access token carries."""
     refresh_token: str = ""
-    """Only for logins of users."""
+    """The refresh token, which only user logins have. Otherwise it is empty."""
 
     def __repr__(self) -> str:
         return f"<Token for {self.expires_in} s: {' '.join(self.scopes) or 'no scopes'}>"
 
 
 class TokenIssuer:
-    """Issues and checks the tokens of one node.
+    """Issues and verifies tokens on one node.
 
     Args:
-        services: The names of the services of this process.
+        services: The names of this process's services.
     """
 
     def __init__(
@@ -71,12 +83,12 @@ class TokenIssuer:
         self._looking_for_key = trio.Lock()
         self._looked_for_key = -inf
         self._had_leader = -inf
-        """When this node last had a leader, as far as it is known [s]."""
+        """The last time at which this node is known to have had a leader."""
         kernel.telemetry.follow(LeaderChanged, self._leader_changed)
         kernel.reencryption.register(self._seal_again)
 
     def name(self) -> str:
-        """Return the name of this cluster in tokens: `auth.issuer`, or its label and id."""
+        """Return the cluster's name in tokens: `auth.issuer`, or else its label and ID."""
         kernel = self._kernel
         return self._settings.issuer or f"{kernel.settings.cluster}:{kernel.local.cluster_id.hex()}"
 
@@ -97,21 +109,13 @@ class TokenIssuer:
         ttl: float | None = None,
         issuer: str = "",
     ) -> Token:
-        """Return a token for an account that has been authenticated.
+        """Return a token for an account that has already been authenticated.
+
+        See `Auth.issue` for the other arguments and the errors.
 
         Args:
-            scopes: Some of the account's. None: all.
-            client: The account of the program, if a user has logged in with it.
-            login: The id of this login.
-            audience: The services that may get the token. Default: all.
-            ttl: [s]. Default: `auth.token_ttl`.
-            issuer: The `iss` claim. Default: the cluster's name.
-
-        Raises:
-            UnauthorizedError: The account does not have a scope (`invalid_scope`), or was changed
-                at this moment.
-            NoQuorumError: This node has been cut off for longer than a token lives, so it does not
-                know whether the account still exists.
+            client: The OAuth client's account, if a user logged in through it.
+            login: The ID of that login.
         """
         allowed = dict.fromkeys(account.scopes if scopes is None else scopes)
         if not set(account.scopes).issuperset(allowed):
@@ -127,9 +131,10 @@ class TokenIssuer:
         present = machine.accounts.get(account.name)
         is_same = present is not None and present.valid_from == account.valid_from
         if not is_same or (login and login not in machine.logins):
-            # A token from now on would be valid, although the secret or the login has ended.
+            # The account changed while we waited. A token signed now would be valid even though the
+            # secret or login behind it no longer is.
             raise UnauthorizedError(
-                f"the account {account.name!r} was changed at this moment; log in again",
+                f"the account {account.name!r} was changed concurrently; log in again",
                 reason="invalid_grant" if login else "invalid_client",
             )
         ttl = min(self._settings.token_ttl if ttl is None else ttl, ACCESS_TOKEN_TTL_MAX)
@@ -148,35 +153,31 @@ class TokenIssuer:
         return Token(text, int(ttl), tuple(allowed))
 
     def _expect_recent(self) -> None:
-        """Raise a NoQuorumError if this node may have missed changes for too long."""
+        """Raise `NoQuorumError` if this node's replica of the accounts may be too stale."""
         now = self._clock.now()
         if self._kernel.log.has_leader:
             self._had_leader = now
         elif now - self._had_leader > ACCESS_TOKEN_TTL_MAX:
-            since = "since its start" if self._had_leader == -inf else "for an hour"
+            since = "since it started" if self._had_leader == -inf else "for an hour"
             raise NoQuorumError(
-                f"no token was issued: this node has been cut off from the cluster {since}, so it "
-                f"does not know which accounts are valid; {self._kernel.readiness.reason()}"
+                f"no token was issued: this node has been partitioned {since}, so it "
+                f"cannot tell which accounts are valid; {self._kernel.readiness.reason()}"
             )
 
     # Signing keys.
 
     def keyring(self) -> Keyring:
-        """Return the cluster secret.
-
-        Raises:
-            RejectedError: The cluster has none.
-        """
+        """Return the cluster's keyring, or raise `RejectedError` if it has no secret."""
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
-                "tokens need a cluster secret, which protects the keys that sign them; create one "
+                "tokens require a cluster secret, which encrypts their signing keys; create one "
                 "with `microos keygen`, and set it as MICROOS_SECRET on all nodes"
             )
         return keyring
 
     async def _signing_key(self) -> SigningKey:
-        """Return the newest signing key; create one if there is none, or if it is old."""
+        """Return the current signing key, first rotating it if it is missing or too old."""
         keys = self._log.machine.keys
         newest = next(reversed(keys.values()), None)
         if newest is None or newest.created / 1000 + KEY_ROTATION_INTERVAL < self._clock.wall():
@@ -188,32 +189,28 @@ class TokenIssuer:
         return next(reversed(self._log.machine.keys.values()))
 
     async def rotate(self, timeout: float) -> None:
-        """Sign with a new key from now on."""
+        """Create a new signing key and make it the current one."""
         newest = next(reversed(self._log.machine.keys), "")
         about = self._log.about()
         key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), about.time)
         await self._log.submit(AddSigningKey(about, key, newest), timeout)
 
     async def _seal_again(self) -> None:
-        """Replace the signing key if an earlier cluster secret has sealed it."""
+        """Rotate the signing key if it is encrypted with an earlier cluster secret."""
         newest = next(reversed(self._log.machine.keys.values()), None)
         if newest is not None and not self.keyring().is_current(newest.sealed):
-            with suppress(ImportError, LimitError):  # This node may lack the extra `auth`.
+            with suppress(ImportError, LimitError):  # This node may lack the `auth` extra.
                 await self.rotate(KEY_TIMEOUT)
 
-    # Checking.
+    # Verification.
 
     async def verify(self, token: str) -> Identity:
-        """Return the account that a token names. It needs no message, unless its key is new.
-
-        Raises:
-            UnauthorizedError: The token is not valid (`unauthenticated`); the message says why.
-        """
+        """Verify a token, catching up with the log if its key is unknown. See `Auth.verify`."""
         try:
             return self.tokens.verify(token)
         except tokens.UnknownKeyError:
             async with self._looking_for_key:
-                # Anyone can send such tokens, and a new key is rare.
+                # Rate-limit lookups: new keys are rare, but anyone can forge an unknown key ID.
                 if self._clock.now() >= self._looked_for_key + KEY_PAUSE:
                     self._looked_for_key = self._clock.now()
                     await self._log.catch_up()

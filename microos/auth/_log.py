@@ -1,4 +1,4 @@
-"""The log of accounts, keys, logins and rules: changes go to it, and each node has a copy."""
+"""Submits changes to accounts, keys, logins and rules, and keeps the local replica up to date."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from microos.auth._messages import AuthCommand, AuthCommandApplied, LoginGranted
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0
-"""Seconds that a change waits for its commit by default."""
+"""The default number of seconds to wait for a change to be committed."""
 
 BARRIER = 1.0
-"""Longest wait for changes that another node has just made [s]."""
+"""Seconds to wait when catching up with changes that another node has just made."""
 
 RETRY = 5.0
-"""Pause after a failed look for changes [s]."""
+"""Seconds to back off after failing to catch up."""
 
 
 class AuthLog:
-    """The log, as one node sees it.
+    """One node's access to the auth state machine.
 
     Args:
-        name: The node's name, for the audit.
+        name: The node's name, for audit records.
     """
 
     def __init__(self, kernel: Kernel, name: str) -> None:
@@ -37,15 +37,16 @@ class AuthLog:
         self.machine = AuthMachine()
         self._catching_up = trio.Lock()
         self._caught_up = -inf
-        """When this node last applied what others had committed [s]."""
+        """When the last attempt to catch up started or, after a failure, when the next one may."""
         self._is_current = False
-        """Whether that has succeeded."""
+        """Whether the last attempt succeeded."""
 
     def about(self, by: str = "") -> AuditContext:
-        """Return who sends a command now.
+        """Return the audit context for a command that is submitted now.
 
         Args:
-            by: An account. Default: that of the running command, or this program.
+            by: The acting account. Defaults to that of the running admin operation, or else to this
+                process's.
         """
         by = by or self._kernel.access.actor()
         return AuditContext(int(self._clock.wall() * 1000), by, self._name)
@@ -53,19 +54,14 @@ class AuthLog:
     async def submit(
         self, command: AuthCommand, timeout: float
     ) -> AuthCommandApplied | LoginGranted:
-        """Return the result of a command.
-
-        Raises:
-            MicroosError: The machine has refused it.
-            NoQuorumError, UncertainError, OverloadedError: As for all changes.
-        """
+        """Commit a command and return its result, or raise the state machine's error."""
         require_seconds("timeout", timeout)
         return await self._kernel.log.execute(AuthMachine, command, timeout=timeout)
 
     async def catch_up(self) -> bool:
-        """Apply what other nodes have committed before; return whether it succeeded.
+        """Apply everything that has been committed so far, and return whether that succeeded.
 
-        One attempt serves all who wait. After a failure, none is made for a while.
+        Concurrent callers share a single attempt, and a failure is cached for a while.
         """
         now = self._clock.now()
         async with self._catching_up:
@@ -75,7 +71,7 @@ class AuthLog:
                     await self._kernel.log.barrier(timeout=BARRIER)
                     self._is_current = True
                 except MicroosError:
-                    # Otherwise, each forged token would keep a thread of a web application waiting.
+                    # Without a backoff, each forged token would tie up a web server thread.
                     self._caught_up = self._clock.now() + RETRY
                     self._is_current = False
             return self._is_current

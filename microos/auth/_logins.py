@@ -27,10 +27,25 @@ from microos.errors import NoQuorumError, UnauthorizedError
 
 
 class Logins(Handle):
-    """The steps of a user's OAuth 2 login, available as `node.auth.logins`.
+    """The steps of the OAuth 2 authorization code flow, available as `node.auth.logins`.
 
-    You only need these to build your own login page. Each step waits up to `timeout` seconds for
-    its commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    You only need these to build your own login page. Don't instantiate this class. Each step goes
+    through the Raft log and can raise `NoQuorumError`, `UncertainError` or `OverloadedError`. If
+    one is cancelled, it may or may not take effect.
+
+    Example:
+        >>> verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"  # From RFC 7636.
+        >>> challenge = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM"
+        >>> uri = "https://shop.example/callback"
+        >>> settings = microos.Settings.local(secret=microos.auth.generate_secret())
+        >>> async with microos.aio.open(settings=settings) as node:
+        ...     _ = await node.auth.accounts.create("shop", redirects=[uri])
+        ...     _ = await node.auth.accounts.create("ann", user=True, scopes=["orders:read"])
+        ...     code = await node.auth.logins.authorize(
+        ...         "shop", "ann", scopes=["orders:read"], redirect=uri, challenge=challenge
+        ...     )
+        ...     await node.auth.logins.exchange("shop", code, redirect=uri, verifier=verifier)
+        <Token for 900 s: orders:read>
     """
 
     def __init__(self, kernel: Kernel, driver: AuthDriver, accounts: Accounts) -> None:
@@ -58,6 +73,11 @@ class Logins(Handle):
             scopes: The requested scopes. Those that the user lacks are omitted.
             redirect: The redirect URI, which the client must repeat in `exchange`.
             challenge: The PKCE code challenge, computed with S256.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Raises:
+            ConflictError: If the user has no account (`absent`).
+            UnauthorizedError: If the user's account was changed concurrently (`invalid_grant`).
         """
         user, code = self._accounts._stored(name), self._driver.new_secret()
         granted = tuple(scope for scope in dict.fromkeys(scopes) if scope in user.scopes)
@@ -83,11 +103,15 @@ class Logins(Handle):
         issuer: str = "",
         timeout: float = TIMEOUT,
     ) -> Token:
-        """Exchange an authorization code for tokens. Reusing a code ends its login.
+        """Redeem an authorization code, and return an access token with a refresh token.
 
         Args:
+            client: The account name of the OAuth client.
+            code: The code from `authorize`. Reusing one ends its login.
+            redirect: The redirect URI that was passed to `authorize`.
             verifier: The PKCE code verifier.
-            issuer: As for `Auth.issue`.
+            issuer: The `iss` claim, as for `Auth.issue`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             UnauthorizedError: If the code is not valid for this client (`invalid_grant`).
@@ -111,17 +135,21 @@ class Logins(Handle):
     async def refresh(
         self, client: str, token: str, *, issuer: str = "", timeout: float = TIMEOUT
     ) -> Token:
-        """Exchange a refresh token for new tokens. Reusing an old one ends its login.
+        """Redeem a refresh token, and return a new access token and refresh token.
 
         Args:
-            issuer: As for `Auth.issue`.
+            client: The account name of the OAuth client.
+            token: The current refresh token. Reusing an old one ends its login, except for a single
+                retry within ten seconds.
+            issuer: The `iss` claim, as for `Auth.issue`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             UnauthorizedError: If the token is not valid for this client (`invalid_grant`).
         """
         login, next = login_of(token), self._driver.new_secret()
         if login is None:
-            raise UnauthorizedError("this is no refresh token", reason="invalid_grant")
+            raise UnauthorizedError("this is not a refresh token", reason="invalid_grant")
         await self._require_known(lambda: login in self._machine.logins, "refresh token")
         refresh = f"{token.partition('.')[0]}.{next}"
         command = RefreshLogin(
@@ -145,7 +173,7 @@ class Logins(Handle):
             return
         if not is_current:
             raise NoQuorumError(
-                f"this node does not know the {what}, and cannot learn whether others do; try "
+                f"the {what} is unknown to this node, which cannot catch up with the cluster; try "
                 f"again: {self._kernel.readiness.reason()}"
             )
         raise UnauthorizedError(
@@ -155,9 +183,9 @@ class Logins(Handle):
     async def _grant(
         self, command: ExchangeCode | RefreshLogin, refresh: str, issuer: str, timeout: float
     ) -> Token:
-        answer = await self._log.submit(command, timeout)
-        assert isinstance(answer, LoginGranted)
-        login = answer.login
+        result = await self._log.submit(command, timeout)
+        assert isinstance(result, LoginGranted)
+        login = result.login
         account = self._accounts._stored(login.account)
         scopes = [scope for scope in login.scopes if scope in account.scopes]
         token = await self._driver.issuer.issue(

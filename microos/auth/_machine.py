@@ -1,16 +1,17 @@
 """State machine 6: accounts, signing keys, logins, revoked tokens and rules.
 
-A login is a family of refresh tokens, of which only the newest is valid:
+A login is a family of rotating refresh tokens, of which only the newest is valid:
 
-    code ──Exchange──▶ login, token 1 ──Refresh──▶ token 2 ──Refresh──▶ token 3
+    code ──exchange──▶ login, token 1 ──refresh──▶ token 2 ──refresh──▶ token 3
                          ▲                           │
-                         └─ ends ◀── token 1 or the code is used again: it was copied
+                         └─ ends ◀── token 1 or the code is reused, so it must have leaked
 
-A program that gets no answer sends the same token again. So the last use can be repeated once,
-within `REPETITION`. This replaces the token in the lost answer. If a thief has repeated it, the
-program has the replaced token, and its next use ends the login.
+A client that misses the response will send the same token again, so the latest refresh can be
+retried once within `RETRY_WINDOW`. The retry invalidates the token in the lost response. If it
+actually came from an attacker, the real client is left with that invalidated token, and its next
+refresh ends the login.
 
-All ends are log time, so all nodes agree on them. Log time stands still while the cluster does.
+Expiry is measured in log time, so all nodes agree on it. Log time stops while the cluster is down.
 
 Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh tokens.
 """
@@ -60,26 +61,27 @@ from microos.raft.machine import TypedMachine
 NUMBER = 6
 
 SECOND = 1_000_000
-"""Of log time [µs]."""
+"""One second in log time, which counts microseconds."""
 
 ACCESS_TOKEN_TTL_MAX = 3600
-"""Longest lifetime of an access token [s]."""
+"""The maximum TTL of an access token, in seconds."""
 
 REVOCATION_RETENTION = ACCESS_TOKEN_TTL_MAX + 2 * int(LEEWAY)
-"""Replaced keys and revocations are kept for this time [s]. The clock of the node that issues a
-token may be fast, and that of the node that checks it slow."""
+"""Seconds for which replaced keys and revocations are retained. The leeway counts twice, because
+the issuer's clock may be fast and the verifier's slow.
+"""
 
 CODE_TTL = 600
-"""Of an authorization code [s]."""
+"""The TTL of an authorization code, in seconds."""
 
 LOGIN_TTL = 14 * 24 * 3600
-"""Of a refresh token that is not used [s]."""
+"""Seconds after which an unused refresh token expires."""
 
 REPETITION = 10
-"""A program may repeat a request for new tokens within this time [s]."""
+"""Seconds within which a client may retry a refresh."""
 
 LOGINS_PER_ACCOUNT = 100
-"""If there are too many logins, those of an account with more than this end first."""
+"""When the login table is full, accounts with more logins than this are evicted from first."""
 
 LOGIN_ACTIONS = ("log in", "end login", "revoke token")
 """Any user can cause these, so they have their own trail and cannot evict other records."""
@@ -100,7 +102,7 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
-    """Accounts, keys, logins and rules of the cluster."""
+    """The cluster's accounts, signing keys, logins and rules."""
 
     number = NUMBER
     name = "accounts"
@@ -110,32 +112,32 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
 
     def load(self, state: _AuthState) -> None:
         self.revision = state.revision
-        """Position of the last command in the log."""
+        """The log position of the last command."""
         self.mode = state.mode
         self.accounts = {account.name: account for account in state.accounts}
         self.keys = {key.id: key for key in state.keys}
-        """Oldest first. The last one signs."""
+        """The signing keys, oldest first. The last one is current."""
         self.rules = {rule.number: rule for rule in state.rules}
         self._last_rule = state.last_rule
         self.codes = {code.digest: code for code in state.codes}
-        """Oldest first."""
+        """Authorization codes by digest, oldest first."""
         self.logins = {login.id: login for login in state.logins}
-        """The one that was used last comes last."""
+        """Logins by ID, least recently used first."""
         self.revoked = dict(state.revoked)
-        """When access tokens and ended logins can be forgotten, by id [µs]. Oldest first."""
+        """Maps revoked token and login IDs to the log time at which they expire, oldest first."""
         self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
 
     def execute(
         self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> AuthResult:
-        """Apply one command. Cost: O(1), apart from rare ones that are O(accounts or logins)."""
+        """Apply a command. Most take constant time, and a few scan all accounts or logins."""
         self._forget(stamp.time)
         self.revision = pack_position(stamp.epoch, stamp.index)
         events.append(AuthStateChanged())  # Even a rejected command can end a login.
         result = self._apply(command, stamp.time)
         if isinstance(result, LoginGranted):
-            events.clear()  # A new login does not change what is allowed.
+            events.clear()  # A new login doesn't change any authorization decision.
         return result
 
     def _apply(self, command: AuthCommand, now: int) -> AuthResult:
@@ -154,7 +156,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 present = self._account(account.name)
                 if present.version != account.version:
                     raise ConflictError(
-                        f"account {account.name!r} has version {present.version}, and the change "
+                        f"account {account.name!r} is at version {present.version}, but the change "
                         f"expects version {account.version}; read it again"
                     )
                 changes = _differences(present, account)
@@ -187,18 +189,18 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 return AuthCommandApplied(number)
             case SetPolicyMode(_, mode):
                 self.mode = mode
-                self._log(command, "set mode of the rules", mode)
+                self._log(command, "set policy mode", mode)
                 return AuthCommandApplied()
             case IssueCode(_, code):
                 user = self.accounts.get(code.account)
                 if user is None or user.valid_from != code.valid_from:
-                    # The node has not known this yet, so it has accepted an old password.
-                    raise _invalid(f"the account {code.account!r} was changed at this moment")
+                    # The submitting node was stale, and so it accepted an old password.
+                    raise _invalid(f"the account {code.account!r} was changed concurrently")
                 if len(self.codes) >= limits.CODES_MAX:
-                    # Refusing the new one would let a single user keep all others out.
+                    # Evict the oldest, because rejecting would let one user lock out the rest.
                     del self.codes[next(iter(self.codes))]
                 ends = now + CODE_TTL * SECOND
-                self.codes.pop(code.digest, None)  # The new one comes last.
+                self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.
                 self.codes[code.digest] = msgspec.structs.replace(code, ends=ends, login="")
                 self._log(command, "log in", code.account, f"with {code.client}")
                 return AuthCommandApplied()
@@ -234,7 +236,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if newest == command.after and command.key.id not in self.keys:
             if len(self.keys) >= limits.SIGNING_KEYS_MAX:
                 raise LimitError(
-                    f"there are already {limits.SIGNING_KEYS_MAX} signing keys; the oldest ends "
+                    f"there are already {limits.SIGNING_KEYS_MAX} signing keys; the oldest expires "
                     "within an hour",
                     reason="count",
                 )
@@ -257,9 +259,9 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             raise _invalid("the code was used before, so its login was ended")
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
-            raise _invalid("the redirect URL or the PKCE verifier does not fit the code")
+            raise _invalid("the redirect URL or the PKCE verifier does not match the code")
         if command.login in self.logins or command.login in self.revoked:
-            raise _invalid("the new login has the id of an earlier one")  # Ids are random.
+            raise _invalid("the new login has the same ID as an earlier one")  # IDs are random.
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
         self._expect_active(code.account, code.client)
         if len(self.logins) >= limits.LOGINS_MAX:
@@ -276,20 +278,20 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         return LoginGranted(login)
 
     def _dispensable_login(self) -> str:
-        """Return the login that ends because there are too many. Cost: O(logins)."""
+        """Choose the login to evict when the table is full. This scans all logins."""
         counts = Counter(login.account for login in self.logins.values())
         ((account, count),) = counts.most_common(1)
         if count <= LOGINS_PER_ACCOUNT:
             return next(iter(self.logins))
-        # One user must not end the logins of all others.
+        # One user must not be able to evict everyone else's logins.
         return next(id for id, login in self.logins.items() if login.account == account)
 
     def _refresh(self, command: RefreshLogin, now: int) -> AuthResult:
         login = self.logins.get(command.login)
         if login is None or login.client != command.client:
             raise _invalid("the refresh token is unknown, expired, or belongs to another client")
-        is_repetition = command.refresh == login.previous and now < login.previous_ends
-        if command.refresh != login.refresh and not is_repetition:
+        is_retry = command.refresh == login.previous and now < login.previous_ends
+        if command.refresh != login.refresh and not is_retry:
             self._end(login.id, login.account, now)
             self._log(command, "end login", login.account, "an old refresh token was used again")
             raise _invalid("the refresh token was used before, so its login was ended")
@@ -301,7 +303,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             refresh=command.next,
             ends=ends,
             previous=command.refresh,
-            previous_ends=0 if is_repetition else now + REPETITION * SECOND,
+            previous_ends=0 if is_retry else now + REPETITION * SECOND,
         )
         self.logins[login.id] = login
         return LoginGranted(login)
@@ -313,10 +315,10 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 raise _invalid(f"the account {name!r} is disabled or deleted")
 
     def _end(self, id: str, name: str, now: int) -> None:
-        """End a login, or an access token, with the tokens that were made from it.
+        """Revoke an access token, or a login with all of its tokens.
 
         Args:
-            name: The account. If there are too many revocations, all its tokens end.
+            name: The account. If the revocation list is full, all of its tokens are invalidated.
         """
         self.logins.pop(id, None)
         self.revoked.pop(id, None)
@@ -329,15 +331,15 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         for code in list(self.codes.values()):
             if account in (code.account, code.client):
                 del self.codes[code.digest]
-        # Their access tokens end because of `StoredAccount.valid_from`.
+        # Their access tokens are invalidated by `StoredAccount.valid_from`.
         for login in list(self.logins.values()):
             if account in (login.account, login.client):
                 del self.logins[login.id]
 
-    # Limits and the audit.
+    # Expiry, limits and auditing.
 
     def _forget(self, now: int) -> None:
-        """Remove what has expired. All four are ordered by their ends."""
+        """Remove expired entries. All four tables are ordered by expiry."""
         while self.codes and next(iter(self.codes.values())).ends <= now:
             del self.codes[next(iter(self.codes))]
         while self.logins and next(iter(self.logins.values())).ends <= now:
@@ -376,7 +378,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         )
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(state)."""
+        """Assert all invariants, in time proportional to the size of the state."""
         assert all(name == account.name for name, account in self.accounts.items())
         assert all(account.version > 0 for account in self.accounts.values())
         assert all(account.valid_from <= self.revision for account in self.accounts.values())
@@ -399,12 +401,12 @@ def _unnumbered(rule: Rule) -> Rule:
 
 
 def _invalid(why: str) -> UnauthorizedError:
-    """Return the refusal that OAuth calls `invalid_grant`."""
+    """Build an OAuth `invalid_grant` error."""
     return UnauthorizedError(f"{why}; log in again", reason="invalid_grant")
 
 
 def _differences(old: StoredAccount, new: StoredAccount) -> str:
-    """Return the changes of an account in words, without secrets."""
+    """Summarize the changes to an account for the audit trail, without revealing secrets."""
     found = []
     if old.secret != new.secret:
         found.append("secret")

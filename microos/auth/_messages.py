@@ -1,7 +1,7 @@
-"""The records and commands of the accounts, as the log contains them.
+"""The records and commands of the auth state machine, as stored in the Raft log.
 
-A command contains no secret: passwords and client secrets as Argon2id hashes, codes and refresh
-tokens as SHA-256, private keys sealed with the cluster secret.
+Commands never contain plaintext secrets. Passwords and client secrets are Argon2id hashes, codes
+and refresh tokens are SHA-256 digests, and private keys are encrypted with the cluster secret.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)
 Strings = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
 Metadata = Annotated[dict[Name, Text], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
 Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-"""SHA-256 of a secret text."""
+"""A SHA-256 digest or another 32-byte value."""
 
 LogTime = Annotated[int, msgspec.Meta(ge=0)]
-"""[µs]. The end of a login may lie after the latest time of an entry (`raft/messages.py`)."""
+"""Log time in microseconds. It has no upper bound, because a login may expire after the latest time
+that an entry can have (`raft/messages.py`).
+"""
 
 
 class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
@@ -28,56 +30,59 @@ class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
 
     name: Name
     secret: Text = ""
-    """The hash of its password or client secret. Empty: it has none. Then it gets tokens only for
-    users who log in with it."""
+    """The hash of its password or client secret. It is empty for a public client, which only
+    obtains tokens for the users who log in through it.
+    """
     scopes: Strings = ()
-    """The scopes that its tokens may have."""
+    """The scopes that its tokens may carry."""
     redirects: Strings = ()
-    """The URLs to which a login may return. A program without any cannot use logins."""
+    """The registered redirect URIs. Without any, a client can't use the login flow."""
     metadata: Metadata = {}
-    """Copied into its tokens."""
+    """Claims that are copied into its tokens."""
     is_user: bool = False
-    """Whether it logs in on the login page, and not as a client."""
+    """Whether it authenticates on the login page rather than as a client."""
     is_disabled: bool = False
     version: Number = 0
-    """Number of its changes."""
+    """A counter that increases with every change."""
     valid_from: Number = 0
-    """Tokens that were issued at an earlier revision of the log are void."""
+    """Tokens issued before this log revision are invalid."""
 
     def __repr__(self) -> str:
         return f"<Account {self.name}: {' '.join(self.scopes) or 'no scopes'}>"
 
 
 class SigningKey(msgspec.Struct, frozen=True, array_like=True):
-    """A key that signs tokens."""
+    """An Ed25519 key pair for signing tokens."""
 
     id: Name
     public: Digest
     sealed: Annotated[bytes, msgspec.Meta(max_length=256)]
-    """Its private half, sealed with the cluster secret."""
+    """The private key, encrypted with the cluster secret."""
     created: Number = 0
-    """On the clock of the node that made it [ms since 1970]."""
+    """The Unix time in milliseconds, according to the node that created it."""
     replaced: LogTime = 0
-    """When a newer key replaced it; 0: it signs."""
+    """When a newer key replaced it, or 0 if it is the current key."""
 
 
 class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
-    """A user who has logged in with a program. It ends when its refresh token is not used."""
+    """A user's session with one OAuth client. It expires if its refresh token goes unused."""
 
     id: Name
     client: Name
     account: Name
     scopes: Strings
     refresh: Digest
-    """Of the refresh token that is valid now."""
+    """The digest of the current refresh token."""
     ends: LogTime
     previous: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """Of the refresh token before it, which is accepted once more until `previous_ends`."""
+    """The digest of the previous refresh token, which is accepted once more until
+    `previous_ends`.
+    """
     previous_ends: LogTime = 0
 
 
 class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
-    """An authorization code: a program exchanges it for tokens, once."""
+    """A single-use code that a client exchanges for tokens."""
 
     digest: Digest
     client: Name
@@ -85,52 +90,52 @@ class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
     scopes: Strings
     redirect: Text
     challenge: Text
-    """Of PKCE, S256."""
+    """The PKCE code challenge (S256)."""
     ends: LogTime = 0
     login: str = ""
-    """The login that it has started. A second use ends it."""
+    """The ID of the login that the code was exchanged for. Reusing the code ends that login."""
     valid_from: Number = 0
-    """Of the user's account, on the node that has checked the password."""
+    """The user's `valid_from`, as seen by the node that checked the password."""
 
 
 # Commands.
 
 
 class CreateAccount(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Create an account. Its name must be free."""
+    """Create an account, provided that its name is not taken."""
 
     about: AuditContext
     account: StoredAccount
 
 
 class UpdateAccount(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Replace an account of a certain version."""
+    """Replace an account, provided that its version is unchanged."""
 
     about: AuditContext
     account: StoredAccount
-    """`version` is the version that it replaces."""
+    """The new state. Its `version` is the version that it is expected to replace."""
     ends_tokens: bool = False
-    """Whether its tokens and logins end."""
+    """Whether to invalidate the account's tokens and logins."""
 
 
 class DeleteAccount(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Delete an account, and end its tokens and logins."""
+    """Delete an account, and invalidate its tokens and logins."""
 
     about: AuditContext
     name: Name
 
 
 class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Sign with a new key."""
+    """Make a new signing key the current one."""
 
     about: AuditContext
     key: SigningKey
     after: Text
-    """The id of the key that it replaces. If there is a newer one, nothing changes."""
+    """The ID of the key to replace. If that is no longer current, the command has no effect."""
 
 
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Add a rule, unless there is an equal one."""
+    """Add a rule, unless an identical one exists."""
 
     about: AuditContext
     rule: Rule
@@ -147,7 +152,7 @@ class SetPolicyMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class IssueCode(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """A user has logged in: store the code that the program will exchange."""
+    """Store the authorization code for a user who has just logged in."""
 
     about: AuditContext
     code: AuthorizationCode
@@ -158,19 +163,18 @@ class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
     about: AuditContext
     digest: Digest
-    """Of the code."""
+    """The digest of the code."""
     client: Name
     redirect: Text
     challenge: Text
-    """Computed from the verifier that the program sent."""
+    """The PKCE challenge, recomputed from the verifier that the client sent."""
     login: Name
-    """The id of the new login."""
+    """The ID of the new login."""
     refresh: Digest
 
 
 class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Replace a refresh token by a new one. Using an old one ends the login, but the last use can
-    be repeated once."""
+    """Rotate a refresh token. Reusing an old one ends the login, apart from a single retry."""
 
     about: AuditContext
     client: Name
@@ -180,12 +184,12 @@ class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class RevokeAccess(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """End an access token, or a login with all its tokens."""
+    """Revoke an access token, or a login with all of its tokens."""
 
     about: AuditContext
     id: Name
     account: Text = ""
-    """For the audit."""
+    """The token's account, for the audit trail."""
 
 
 AuthCommand = (
@@ -207,7 +211,7 @@ class AuthCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The command was applied."""
 
     number: int = 0
-    """The new version of an account, or the number of a rule."""
+    """The account's new version, or the rule's number."""
 
 
 class LoginGranted(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -220,4 +224,4 @@ AuthResult = AuthCommandApplied | LoginGranted
 
 
 class AuthStateChanged(msgspec.Struct, frozen=True):
-    """Tokens that were valid may now be void, or rules have changed."""
+    """The rules have changed, or previously valid tokens may have been invalidated."""

@@ -1,4 +1,6 @@
-"""Generates cluster secrets for applications. A node takes its randomness from its runtime."""
+"""Generates cluster secrets for applications. Nodes get their randomness from the runtime
+instead.
+"""
 
 from secrets import token_bytes
 

@@ -1,7 +1,7 @@
-"""The token of this service (`auth.client_id`): always valid, so that its calls can carry it.
+"""Keeps the service account's token (`auth.client_id`) valid, so that calls can always carry it.
 
-A task renews the token before it ends, or at once if a change of its account ends it earlier. Calls
-that were refused meanwhile wait for the next token, and are repeated with it.
+A task renews the token before it expires, or immediately if a change to the account invalidates it.
+Calls that are denied in the meantime wait for the new token and are retried with it.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from microos.errors import MicroosError, RejectedError, UnauthorizedError, Unava
 from microos.settings import AuthSettings
 
 RENEW_AFTER = 0.8
-"""The part of its lifetime after which the token is renewed."""
+"""The fraction of its TTL after which the token is renewed."""
 
 RETRY = 5.0
-"""Pause after a failed renewal [s]."""
+"""Seconds to wait after a failed renewal."""
 
 REPLACEMENT_WAIT = 2.0
-"""Longest wait of a refused call for the next token [s]."""
+"""Seconds that a denied call waits for a new token."""
 
 
 class ServiceTokenUnavailable(msgspec.Struct, frozen=True):
-    """This service could not get a token. It tries again."""
+    """The service account couldn't obtain a token. The node will retry."""
 
     _logged_as = ("warning", "no_token")
 
     account: str
-    why: str
+    reason: str
 
 
 class ServiceToken:
@@ -60,23 +60,23 @@ class ServiceToken:
         self._must_renew = trio.Event()
         """Set when the token must be replaced early."""
         self._fault = "the node has just started"
-        """Why there was no new token the last time."""
+        """Why the last renewal failed."""
 
     async def run(self) -> None:
         """Renew the token until the node stops."""
         while True:
-            pause, self._must_renew = RETRY, trio.Event()
+            delay, self._must_renew = RETRY, trio.Event()
             try:
                 own = self._access.own = await self._issue()
                 self._is_valid.set()
-                pause = RENEW_AFTER * (own.expires - self._clock.wall())
+                delay = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
                 self._fault = str(error)
                 self._kernel.telemetry.note(
                     "auth", ServiceTokenUnavailable(self._settings.client_id, self._fault)
                 )
             self.has_tried.set()
-            with self._clock.timeout_at(self._clock.now() + pause):
+            with self._clock.timeout_at(self._clock.now() + delay):
                 await self._must_renew.wait()
 
     async def _issue(self) -> Identity:
@@ -106,23 +106,23 @@ class ServiceToken:
         """Return the token, waiting for it if necessary. See `Auth.token` for the errors."""
         if not self._settings.client_id:
             raise RejectedError(
-                "this program has no account; set auth.client_id and auth.client_secret"
+                "this node has no service account; set auth.client_id and auth.client_secret"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
             while self._access.own is None:  # It may be lost again before this task resumes.
                 await self._is_valid.wait()
             return self._access.own.token
         raise UnavailableError(
-            f"the account {self._settings.client_id!r} of this service has no token: {self._fault}"
+            f"the service account {self._settings.client_id!r} has no token: {self._fault}"
         )
 
-    async def renewed(self, refused: str, deadline: float) -> str:
-        """Return the token that replaces a refused one; empty if there is none in time."""
+    async def renewed(self, rejected: str, deadline: float) -> str:
+        """Return the replacement for a rejected token, or an empty string if none comes in time."""
         if has_user() or actor.get() is not None:
-            return ""  # Neither users nor commands must get the rights of this service.
+            return ""  # Users and admin operations must never gain the service's privileges.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
-            if self._access.own is not None and self._access.own.token == refused:
+            if self._access.own is not None and self._access.own.token == rejected:
                 await self._log.catch_up()  # It may have been revoked just now.
             await self._is_valid.wait()
         own = self._access.own
-        return "" if own is None or own.token == refused else own.token
+        return "" if own is None or own.token == rejected else own.token

@@ -1,9 +1,9 @@
-"""Hashes of passwords and client secrets: Argon2id, with the parameters that OWASP recommends.
+"""Hashes passwords and client secrets with Argon2id, using the parameters that OWASP recommends.
 
 A hash takes 19 MiB and about 30 ms, so callers run these functions in a worker thread.
 
-An operator who has lost all passwords recovers an account with the cluster secret. The name of the
-account, sealed with that secret, is the proof.
+An operator who has lost every password can recover an account with the cluster secret. The proof is
+the account's name, encrypted with that secret.
 """
 
 from __future__ import annotations
@@ -13,20 +13,22 @@ from collections.abc import Callable
 from microos._security.keyring import DecryptionError, Keyring
 
 MEMORY = 19 * 1024
-"""In KiB."""
+"""Argon2's memory cost, in KiB."""
 
 ROUNDS = 2
 
 UNKNOWN = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
-"""Compared with the secret of an unknown account, so that its refusal takes as long."""
+"""A dummy hash to check for unknown accounts, so that rejecting them takes just as long."""
 
 
 RECOVERY = b"\xc1microos recover 1 "
-"""Before the sealed name. No other sealed value begins so: MessagePack has no byte 0xC1."""
+"""The domain separator for recovery proofs. No other encrypted value can start with it, because
+MessagePack never uses the byte 0xC1.
+"""
 
 
 def hashed(secret: str, entropy: Callable[[int], bytes]) -> str:
-    """Return the hash of a secret, with its parameters and a new salt."""
+    """Hash a secret with a fresh salt, and return the result as a PHC string."""
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
     kdf = Argon2id(salt=entropy(16), length=32, iterations=ROUNDS, lanes=1, memory_cost=MEMORY)
@@ -34,7 +36,7 @@ def hashed(secret: str, entropy: Callable[[int], bytes]) -> str:
 
 
 def fits(secret: str, hash: str) -> bool:
-    """Return whether a secret has this hash."""
+    """Return whether a secret matches a hash. An empty hash matches nothing, but takes as long."""
     from cryptography.exceptions import InvalidKey
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
@@ -46,7 +48,7 @@ def fits(secret: str, hash: str) -> bool:
 
 
 def proof_of(keyring: Keyring, name: str, nonce: bytes) -> bytes:
-    """Return a proof that an operator knows the cluster secret, for one account.
+    """Return proof of knowledge of the cluster secret, for recovering one account.
 
     Args:
         nonce: 12 random bytes.
@@ -55,7 +57,7 @@ def proof_of(keyring: Keyring, name: str, nonce: bytes) -> bytes:
 
 
 def proves(keyring: Keyring, name: str, proof: bytes) -> bool:
-    """Return whether `proof_of` has made this proof for the account."""
+    """Return whether a recovery proof is valid for this account."""
     try:
         return keyring.decrypt_value(proof) == RECOVERY + name.lower().encode()
     except DecryptionError:

@@ -14,10 +14,18 @@ from microos.errors import RejectedError
 
 
 class AccessPolicy(Handle):
-    """The cluster's authorization rules, available as `node.auth.policy`.
+    """The cluster's authorization rules, available as `node.auth.policy`. Don't instantiate it.
 
-    Every node holds a replica, so reads need no I/O. A change waits up to `timeout` seconds for its
-    commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    Every node holds a replica, so reads need no I/O. Writes go through the Raft log and can raise
+    `NoQuorumError`, `UncertainError` or `OverloadedError`. If one is cancelled, it may or may not
+    take effect.
+
+    Example:
+        >>> rule = await node.auth.policy.allow("orders.*", scope="", source="web")
+        >>> node.auth.policy.explain("orders.create", source="web").allowed
+        True
+        >>> node.auth.policy.explain("orders.create", source="reports").allowed
+        False
     """
 
     def __init__(self, driver: AuthDriver, access: Authorizer, accounts: Accounts) -> None:
@@ -28,7 +36,7 @@ class AccessPolicy(Handle):
 
     @any_thread
     def rules(self) -> tuple[Rule, ...]:
-        """Return all rules in order of evaluation; the first match decides. No I/O."""
+        """Return all rules in the order of evaluation, in which the first match decides."""
         return self._access.policy.rules
 
     @property
@@ -50,10 +58,12 @@ class AccessPolicy(Handle):
         Args:
             resource: A pattern such as `orders.create` or `kv.*/carts`, in which `*` matches any
                 characters except `/`.
-            scope: The scope that an account needs for the rule to apply. `*` matches every account,
-                and an empty string also matches anonymous callers.
-            source: A pattern for the name of the calling service.
-            priority: Among matching rules, the one with the highest priority decides.
+            scope: The scope that an account needs for the rule to apply. The default, `*`, matches
+                every account, and an empty string also matches anonymous callers.
+            source: A pattern for the name of the calling service. Defaults to `*`.
+            priority: Among matching rules, the one with the highest priority decides. Defaults to
+                0.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             ValueError: If `resource` is not a valid pattern.
@@ -69,17 +79,34 @@ class AccessPolicy(Handle):
         priority: int = 0,
         timeout: float = TIMEOUT,
     ) -> Rule:
-        """Add a rule that denies access, and return it. The arguments are those of `allow`."""
+        """Add a rule that denies access, and return it with its number.
+
+        Args:
+            resource: A resource pattern, as for `allow`.
+            scope: The scope that an account needs for the rule to apply. The default, an empty
+                string, matches every caller, including anonymous ones.
+            source: A pattern for the name of the calling service. Defaults to `*`.
+            priority: Among matching rules, the one with the highest priority decides. Defaults to
+                0.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Raises:
+            ValueError: If `resource` is not a valid pattern.
+        """
         return await self._add(Rule(resource, False, scope, source, priority), timeout)
 
     async def _add(self, rule: Rule, timeout: float) -> Rule:
         check_resource(rule.resource)
-        answer = await self._log.submit(AddRule(self._log.about(), rule), timeout)
-        assert isinstance(answer, AuthCommandApplied)
-        return msgspec.structs.replace(rule, number=answer.number)
+        result = await self._log.submit(AddRule(self._log.about(), rule), timeout)
+        assert isinstance(result, AuthCommandApplied)
+        return msgspec.structs.replace(rule, number=result.number)
 
     async def remove_rule(self, number: int, *, timeout: float = TIMEOUT) -> None:
-        """Remove the rule with this number.
+        """Remove a rule.
+
+        Args:
+            number: The rule's number, as found in `Rule.number`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
             RejectedError: If there is no such rule.
@@ -87,11 +114,16 @@ class AccessPolicy(Handle):
         await self._log.submit(RemoveRule(self._log.about(), number), timeout)
 
     async def set_mode(self, mode: Mode, *, timeout: float = TIMEOUT) -> None:
-        """Turn the rules `off`, only report violations (`permissive`), or `enforce` them.
+        """Set the enforcement mode for the whole cluster.
+
+        Args:
+            mode: `"off"` ignores the rules, `"permissive"` only reports violations, and `"enforce"`
+                denies them.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            RejectedError: If enforcement would lock everyone out, because no account has the scope
-                `admin` or the cluster has no secret.
+            RejectedError: If enforcement would lock everyone out, because no account has the
+                `admin` scope or the cluster has no secret.
         """
         if mode == "enforce":
             self._issuer.keyring()  # Without a cluster secret, no account could get a token.
@@ -99,7 +131,7 @@ class AccessPolicy(Handle):
             map(can_administrate, self._log.machine.accounts.values())
         ):
             raise RejectedError(
-                "no account has the scope 'admin', so no command could change the rules later; "
+                "no account has the scope 'admin', so nobody could change the policy afterward; "
                 "create one with `microos account create NAME --scope admin`"
             )
         await self._log.submit(SetPolicyMode(self._log.about(), mode), timeout)
@@ -108,12 +140,16 @@ class AccessPolicy(Handle):
     def explain(
         self, resource: str, *, account: str = "", source: str = "", scope: str | None = None
     ) -> Decision:
-        """Return the decision that the rules would make if enforced, and its reason. No I/O.
+        """Return the decision that the rules would make if they were enforced, with its reason.
 
         Args:
-            account: The caller's account name, or an empty string for a call without a token.
-            source: The name of the calling service.
+            resource: The resource to access, such as `orders.create`.
+            account: The caller's account name. By default, the caller is anonymous.
+            source: The name of the calling service, if any.
             scope: The scope that the endpoint requires, if any.
+
+        Raises:
+            ConflictError: If `account` doesn't exist (`absent`).
         """
         scopes = frozenset(self._accounts.get(account).scopes) if account else None
         if scope is not None and (scopes is None or scope not in scopes):

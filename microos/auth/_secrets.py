@@ -1,7 +1,7 @@
-"""Checks the passwords and client secrets of accounts, and limits how quickly they can be guessed.
+"""Verifies passwords and client secrets, and rate-limits brute-force attempts.
 
-The limit counts wrong secrets by account and network of the client. Otherwise, anybody could lock
-out a user. The login page, the other paths of the HTTP application and the command line share it.
+Failures are counted per account and client network, because a per-account limit would let anybody
+lock a user out. The login page, the other HTTP endpoints and the command line all share the limit.
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from microos.auth._messages import StoredAccount
 from microos.errors import OverloadedError, UnauthorizedError
 
 HASHES_MAX = 2
-"""Secrets checked at the same time. Each takes a core and 19 MiB."""
+"""The number of hashes computed concurrently. Each occupies a core and 19 MiB."""
 
 WRONG_MAX = 10
-"""Wrong secrets that a client may send at once for an account."""
+"""The number of failed attempts per account that a client may make in a burst."""
 
 WRONG_PAUSE = 10.0
-"""After that, it may send one more each time [s]."""
+"""After the burst, a client gets one more attempt each time this many seconds pass."""
 
 WRONG_KEPT = 10_000
-"""Accounts and clients whose wrong secrets are counted."""
+"""The number of (account, client) pairs whose failures are tracked."""
 
 T = TypeVar("T")
 
 
 class WrongSecret(msgspec.Struct, frozen=True):
-    """A login, or a request for a token, had a wrong password or client secret."""
+    """A login or token request used the wrong password or client secret."""
 
     _logged_as = ("warning", "wrong_secret")
 
     account: str
-    """Empty: there is no such account. The name is not logged, because it may be a password."""
+    """Empty if there is no such account. Unknown names aren't logged, as they may be passwords."""
 
 
 class SecretChecker:
-    """Hashes secrets, and compares them with those of accounts."""
+    """Hashes new secrets and verifies existing ones, in worker threads."""
 
     def __init__(self, kernel: Kernel, log: AuthLog) -> None:
         self._kernel = kernel
@@ -62,13 +62,13 @@ class SecretChecker:
             return await self._work(passwords.hashed, secret, self._kernel.runtime.entropy)
 
     async def authenticate(self, name: str, secret: str, address: str | None) -> StoredAccount:
-        """Return the account if the secret is right. The arguments are those of `Auth`."""
+        """Return the account if the secret is correct. See `Accounts.authenticate`."""
         account = self._log.machine.accounts.get(name.lower())
         fits = await self._fits(name, secret, account, address)
         if not fits:
             await self._log.catch_up()
         present = self._log.machine.accounts.get(name.lower())
-        if present is not None and present is not account:  # It was changed meanwhile.
+        if present is not None and present is not account:  # It changed in the meantime.
             account = present
             fits = await self._fits(name, secret, account, address)
         if account is None or not fits or account.is_disabled:
@@ -81,9 +81,9 @@ class SecretChecker:
     async def _fits(
         self, name: str, secret: str, account: StoredAccount | None, address: str | None
     ) -> bool:
-        """Return whether a secret is right. Without an account, this takes as long."""
+        """Return whether a secret is correct, taking the same time if the account doesn't exist."""
         async with self._hashes:
-            # Only now: otherwise, guesses that are sent at the same time would not count.
+            # Check inside the limiter, or concurrent guesses would all slip past the count.
             if address is not None:
                 self._guesses.check(name, address, self._clock.now())
             hash = "" if account is None else account.secret
@@ -93,31 +93,31 @@ class SecretChecker:
             return fits
 
     async def _work(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in a thread."""
+        """Run a function in a worker thread."""
         result: T = await self._kernel.runtime.work(partial(function, *arguments))
         return result
 
 
 class GuessLimiter:
-    """Counts the wrong secrets that a node has received."""
+    """A leaky-bucket rate limiter for one node's failed authentication attempts."""
 
     def __init__(self) -> None:
         self._due: dict[tuple[str, bytes], float] = {}
-        """By account and network: when its wrong secrets are forgotten [s]. The last one that was
-        wrong comes last."""
+        """When each (account, network) pair's bucket will be empty, with the most recent failure
+        last.
+        """
 
     def check(self, name: str, address: str, now: float) -> None:
-        """Raise an OverloadedError if a client has sent too many wrong secrets for an account."""
+        """Raise `OverloadedError` if a client has made too many failed attempts on an account."""
         wait = self._due.get(_key(name, address), 0.0) - now - (WRONG_MAX - 1) * WRONG_PAUSE
         if wait > 0.0:
             raise OverloadedError(
-                f"too many wrong secrets for {name!r}; try again in {ceil(wait)} s",
+                f"too many failed attempts for {name!r}; try again in {ceil(wait)} s",
                 reason="rate_limit",
                 retry_after=wait,
             )
 
     def was_wrong(self, name: str, address: str, now: float) -> None:
-        """Count a wrong secret."""
         key = _key(name, address)
         self._due[key] = max(self._due.pop(key, 0.0), now) + WRONG_PAUSE
         if len(self._due) > WRONG_KEPT:
@@ -129,10 +129,10 @@ def _key(name: str, address: str) -> tuple[str, bytes]:
 
 
 def network_of(address: str) -> bytes:
-    """Return an IPv4 address, or the first half of an IPv6 address, which belongs to one client."""
+    """Identify a client by its IPv4 address or its IPv6 /64 prefix."""
     try:
         found = ip_address(address)
     except ValueError:
         return b""  # A Unix socket.
-    # A socket for IPv4 and IPv6 shows 10.0.0.1 as ::ffff:10.0.0.1.
+    # A dual-stack socket reports 10.0.0.1 as ::ffff:10.0.0.1.
     return (getattr(found, "ipv4_mapped", None) or found).packed[:8]

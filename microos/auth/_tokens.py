@@ -1,10 +1,11 @@
-"""Access tokens: signed texts that every node can check by itself (RFC 9068).
+"""Access tokens: signed JWTs that every node can verify locally (RFC 9068).
 
     header   {"alg": "Ed25519", "typ": "at+jwt", "kid": …}
-    claims   iss sub client_id scope aud iat exp jti, and of microos: sid rev meta cluster
+    claims   iss sub client_id scope aud iat exp jti, plus our own: sid rev meta cluster
 
-`sid` is the login, `rev` the revision of the log at which the token was issued. An account knows
-the revision from which its tokens are valid, so a changed password ends them without a list.
+`sid` identifies the login, and `rev` is the log revision at which the token was issued. Each
+account records the revision from which its tokens are valid, so changing a password invalidates
+them without a revocation list.
 
 A token issued over HTTP has the authorization server's URL as `iss` (RFC 9068, §2.2). Unless
 `auth.issuer` is set, that URL differs from node to node, so the token also names its `cluster`, and
@@ -54,14 +55,12 @@ class _Claims(msgspec.Struct, frozen=True):
 
 
 class UnknownKeyError(UnauthorizedError):
-    """The token was signed with a key that this node does not know yet, or no longer."""
+    """The token's signing key is unknown to this node, because it is too new or has expired."""
 
 
 def jose() -> Any:
-    """Return the module `joserfc`.
-
-    Raises:
-        ImportError: It is not installed.
+    """Import and return `joserfc`, raising an `ImportError` that names the extra if it's
+    missing.
     """
     try:
         import joserfc.jwk
@@ -72,10 +71,10 @@ def jose() -> Any:
 
 
 def new_key(entropy: Callable[[int], bytes], keyring: Keyring, time: int) -> SigningKey:
-    """Return a new signing key, with its private half sealed.
+    """Generate a signing key, with its private key encrypted.
 
     Args:
-        time: [ms since 1970].
+        time: The current Unix time in milliseconds.
     """
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -86,18 +85,18 @@ def new_key(entropy: Callable[[int], bytes], keyring: Keyring, time: int) -> Sig
 
 
 def _jwk(public: bytes, private: bytes = b"") -> dict[str, str]:
-    """Return an Ed25519 key as JSON Web Key."""
+    """Format an Ed25519 key as a JSON Web Key."""
     key = {"kty": "OKP", "crv": "Ed25519", "x": base64url(public)}
     return key | {"d": base64url(private)} if private else key
 
 
 def base64url(data: bytes) -> str:
-    """Return data as the standards of OAuth and JOSE write it: without padding (RFC 7515)."""
+    """Encode data as unpadded base64url, as OAuth and JOSE require (RFC 7515)."""
     return urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def key_set(machine: AuthMachine) -> dict[str, Any]:
-    """Return the public keys, for programs that check tokens themselves (RFC 7517)."""
+    """Return the public keys as a JWK set (RFC 7517), for external verifiers."""
     jose()
     return {
         "keys": [
@@ -108,12 +107,12 @@ def key_set(machine: AuthMachine) -> dict[str, Any]:
 
 
 class Tokens:
-    """Signs tokens, checks them, and remembers the valid ones.
+    """Signs and verifies tokens, and caches the results of verification.
 
     Args:
-        issuer: Of this cluster.
-        services: Of this process: the audiences it belongs to.
-        wall: Returns the time [s since 1970].
+        issuer: Returns this cluster's issuer name.
+        services: This process's services, which are the audiences that it accepts.
+        wall: Returns the current Unix time.
     """
 
     def __init__(
@@ -128,17 +127,17 @@ class Tokens:
         self._services = services
         self._wall = wall
         self._signed: dict[str, _Claims] = {}
-        """By token: the claims of those whose signature is right. Oldest first."""
+        """The claims of tokens with a verified signature, oldest first."""
         self._known: dict[str, Identity] = {}
-        """By token: those of them that are valid."""
+        """The identities of those tokens that are also currently valid."""
         self._public: dict[str, Any] = {}
-        """By id: the keys that have signed them."""
+        """The imported public keys that have verified them, by key ID."""
         self._private: tuple[str, Any] = ("", None)
 
     def changed(self) -> None:
-        """Check all tokens again, because accounts, keys or revocations have changed.
+        """Invalidate the cache after a change to the accounts, keys or revocations.
 
-        Signatures are only checked again after the end of a key.
+        Signatures only need to be verified again if a key has been removed.
         """
         self._known.clear()
         if not self._public.keys() <= self._machine.keys.keys():
@@ -185,25 +184,27 @@ class Tokens:
         token: str = jose().jwt.encode(header, claims, self._private[1], algorithms=[ALGORITHM])
         if len(token) > limits.TOKEN_BYTES:
             raise LimitError(
-                f"the token of {account.name!r} would have {len(token)} bytes, and at most "
-                f"{limits.TOKEN_BYTES} are allowed; ask for fewer scopes, or remove metadata"
+                f"the token of {account.name!r} would be {len(token)} bytes, which exceeds the "
+                f"limit of {limits.TOKEN_BYTES}; request fewer scopes, or remove metadata"
             )
         return token
 
     def known(self, token: str) -> Identity | None:
-        """Return the identity of a token that was checked before. Cost: 0.3 µs."""
+        """Return a token's cached identity, if it is still valid. This takes about 0.3 µs."""
         identity = self._known.get(token)
         if identity is not None and identity.expires + LEEWAY > self._wall():
             return identity
         return None
 
     def verify(self, token: str) -> Identity:
-        """Return the identity of a token. Cost: 0.3 ms the first time, 5 µs after a change.
+        """Verify a token and return its identity.
+
+        This takes about 0.3 ms the first time, and 5 µs after the cache has been invalidated.
 
         Raises:
-            UnknownKeyError: This node does not know its key.
-            UnauthorizedError: The token is not valid; the message says why.
-            ImportError: The extra `auth` is not installed.
+            UnknownKeyError: If this node doesn't have the signing key.
+            UnauthorizedError: If the token is invalid; the message says why.
+            ImportError: If the `auth` extra is not installed.
         """
         identity = self.known(token)
         if identity is not None:
@@ -220,25 +221,25 @@ class Tokens:
         return identity
 
     def _checked(self, token: str) -> _Claims:
-        """Return the claims of a token with a right signature."""
+        """Verify a token's signature and return its claims."""
         if len(token) > limits.TOKEN_BYTES:
-            raise _void(f"it has more than {limits.TOKEN_BYTES} bytes")
+            raise _void(f"it is longer than {limits.TOKEN_BYTES} bytes")
         joserfc = jose()
         try:
             decoded = joserfc.jwt.decode(token, self._key, algorithms=[ALGORITHM])
         except UnauthorizedError:
             raise
         except (joserfc.errors.JoseError, ValueError, TypeError) as error:
-            raise _void("it is not signed by this cluster, or was changed") from error
+            raise _void("it was not signed by this cluster, or has been tampered with") from error
         if decoded.header.get("typ") != TYPE:
             raise _void("it is not an access token")
         try:
             return msgspec.convert(decoded.claims, _Claims)
         except DECODE_ERRORS as error:
-            raise _void(f"its claims are wrong: {error}") from error
+            raise _void(f"its claims are malformed: {error}") from error
 
     def _key(self, found: Any) -> Any:
-        """Return the key that a token names. Its header chooses nothing else."""
+        """Look up the key by `kid`, the only choice that the untrusted header gets to make."""
         id = found.headers().get("kid")
         key = self._machine.keys.get(id) if isinstance(id, str) else None
         if key is None:
@@ -253,19 +254,19 @@ class Tokens:
     def _identity(self, claims: _Claims, token: str) -> Identity:
         machine, now, issuer = self._machine, self._wall(), self._issuer()
         if (origin := claims.cluster or claims.iss) != issuer:
-            raise _void(f"it was issued by {origin!r}, and this cluster is {issuer!r}")
+            raise _void(f"it was issued by {origin!r}, but this cluster is {issuer!r}")
         if claims.exp + LEEWAY <= now:
             raise _void("it has expired")
         if max(claims.iat, claims.nbf) - LEEWAY > now:
-            raise _void("it is not valid yet; compare the clocks of the machines")
+            raise _void("it is not valid yet; check the machines for clock skew")
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
         if issuer not in audience and not audience & frozenset(self._services):
             raise _void(f"it is for {', '.join(sorted(audience))} only")
         for name in dict.fromkeys([claims.sub, claims.client_id]):
             account = machine.accounts.get(name)
-            # A token may be newer than this node's copy of the accounts.
+            # A token may be newer than this node's replica of the accounts.
             if claims.rev < (machine.revision if account is None else account.valid_from):
-                raise _void(f"the account {name!r} was changed or deleted since")
+                raise _void(f"the account {name!r} was changed or deleted after it was issued")
             if account is not None and account.is_disabled:
                 raise _void(f"the account {name!r} is disabled")
         if claims.jti in machine.revoked or claims.sid in machine.revoked:
@@ -284,18 +285,18 @@ class Tokens:
 
 
 def claims_of(token: str) -> dict[str, Any]:
-    """Return the claims of a token that was verified before."""
+    """Decode the claims of a token that has already been verified."""
     claims: dict[str, Any] = msgspec.json.decode(urlsafe_b64decode(token.split(".")[1] + "=="))
     return claims
 
 
 def digest(secret: str) -> bytes:
-    """Return the SHA-256 of a code or a refresh token. These are random, so they need no salt."""
+    """Return the SHA-256 of a code or refresh token. They are random, so they need no salt."""
     return sha256(secret.encode()).digest()
 
 
 def challenge_of(verifier: str) -> str:
-    """Return the challenge of PKCE for a verifier (RFC 7636, S256)."""
+    """Return the PKCE code challenge for a verifier (RFC 7636, S256)."""
     return base64url(digest(verifier))
 
 

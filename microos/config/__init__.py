@@ -1,4 +1,4 @@
-"""The cluster's configuration, replicated to every node."""
+"""Dynamic configuration and feature flags, replicated to every node."""
 
 from typing import TYPE_CHECKING
 

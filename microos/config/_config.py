@@ -1,12 +1,12 @@
-"""The cluster's configuration: documents that are replicated to every node.
+"""`Config`: the public API for the configuration documents that are replicated to every node.
 
-A path names a document and, optionally, a field in it: `orders.limits.per_minute` is the field
-`limits.per_minute` of the document `orders`. Reads are local and need no network. Changes go
-through the Raft log and take effect exactly once. Changing one field keeps the others, so nodes
-can change different fields of one document at the same time.
+A path names a document and, optionally, a field within it: `orders.limits.per_minute` is the field
+`limits.per_minute` of the document `orders`. Reads are local and never touch the network. Writes go
+through the Raft log and are applied exactly once. Writing one field leaves the others alone, so
+nodes can update different fields of a document concurrently.
 
-Reads merge the cluster's documents with those of files, a URL, environment variables and overrides
-(`_resolver.py`).
+Reads merge the cluster's documents with those from files, a URL, environment variables and
+overrides (`_resolver.py`).
 """
 
 from __future__ import annotations
@@ -52,39 +52,77 @@ CHECK_TIMEOUT = 1.0
 
 
 class ConfigItem(msgspec.Struct, frozen=True):
-    """One document, as this node has applied it."""
+    """A config value together with its version, as returned by `Config.read`.
+
+    Example:
+        >>> await node.config.set("orders.limit", 100)
+        1
+        >>> item = node.config.read("orders.limit")
+        >>> item.value, item.version
+        (100, 1)
+    """
 
     value: Any
-    """Plain data, or None if there is no value."""
+    """The value at the requested path, or None if there is none."""
     version: int
-    """Number of changes of the document; 0 if it never existed."""
+    """The number of times that the document has changed, or 0 if it has never existed."""
     revision: int
-    """Position of the last change in the log."""
+    """The log position of the document's latest change, or 0 if it doesn't exist."""
     is_stale: bool = False
-    """Whether this node may be missing changes, because it is cut off or there is no leader.
+    """Whether this node may have missed changes, because it is partitioned or there is no leader.
 
     A client notices this within 5 seconds of a change that it has missed.
     """
 
 
 class ConfigVersion(msgspec.Struct, frozen=True):
-    """One version in the history of a document."""
+    """An entry in a document's history, as returned by `Config.history`.
+
+    Example:
+        >>> await node.config.set("orders.limit", 100, reason="launch")
+        1
+        >>> [change] = node.config.history("orders")
+        >>> change.version, change.reason, change.value
+        (1, 'launch', {'limit': 100})
+    """
 
     name: str
+    """The document's name."""
     version: int
-    """The version that it made."""
+    """The version that this change created."""
     time: float
-    """Seconds since 1970, by the clock of the author."""
+    """The Unix time of the change, according to the author's clock."""
     author: str
-    """The node that made the change. For a command of an account: `ACCOUNT@NODE`."""
+    """The name of the node that made the change, or `ACCOUNT@NODE` for an admin operation that was
+    run with an account.
+    """
     reason: str
+    """The comment that the author gave, if any."""
     is_deleted: bool
-    """Whether the document was deleted."""
+    """Whether this change deleted the document."""
     value: Any
+    """The value at the requested path in this version, or None if there was none."""
 
 
 class Config(Handle):
-    """Reads, watches and changes the cluster's configuration. It is available as `node.config`."""
+    """The cluster's dynamic configuration, available as `node.config`. Don't instantiate it.
+
+    A *path* names a document and, optionally, a field within it, separated by dots:
+    `orders.limits.per_minute`. Every node holds a replica of all documents, so the synchronous
+    methods do no I/O. Writes go through the Raft log; if one is cancelled, it may or may not take
+    effect.
+
+    Methods that take a path raise `LimitError` if it is malformed or too long, and
+    `UnauthorizedError` if the access policy denies the operation.
+
+    Example:
+        >>> await node.config.set("features.new_checkout", True)
+        1
+        >>> node.config.get("features.new_checkout")
+        True
+        >>> node.config.get("features")
+        {'new_checkout': True}
+    """
 
     def __init__(
         self,
@@ -104,21 +142,33 @@ class Config(Handle):
 
     @any_thread
     def get(self, path: str, *, namespace: str = DEFAULT) -> Any:
-        """Return the value at `path` as this node knows it, or None. No I/O.
-
-        Raises the same errors as `read`.
-        """
-        return self._cluster.value_at(path, self._resolver.documents_of(path, namespace), "open")
-
-    @any_thread
-    def read(self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "open") -> ConfigItem:
-        """Return value, version and revision at `path` as this node knows them. No I/O.
+        """Return the value at `path` from the local replica, or None if there is none.
 
         Args:
-            secrets: `open` returns them in clear, `masked` as `(secret)`, `sealed` as stored.
+            path: A document name, optionally followed by dot-separated field names.
+            namespace: The document's namespace. Defaults to `"default"`.
 
         Raises:
-            RejectedError: This program does not have the cluster secret that sealed a value.
+            RejectedError: If the value contains a secret that this process can't decrypt.
+        """
+        return self._cluster.value_at(
+            path, self._resolver.documents_of(path, namespace), "decrypted"
+        )
+
+    @any_thread
+    def read(
+        self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "decrypted"
+    ) -> ConfigItem:
+        """Return the value at `path` from the local replica, with its version and revision.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            namespace: The document's namespace. Defaults to `"default"`.
+            secrets: How to return secrets: as plaintext (`"decrypted"`, the default), as the string
+                `(secret)` (`"masked"`), or as they are stored (`"encrypted"`).
+
+        Raises:
+            RejectedError: If the value contains a secret that this process can't decrypt.
         """
         documents, name = self._resolver.documents_of(path, namespace), document_name(path)
         stored = self._machine.get(namespace, name)
@@ -134,31 +184,47 @@ class Config(Handle):
         path: str,
         *,
         namespace: str = DEFAULT,
-        secrets: Secrets = "open",
+        secrets: Secrets = "decrypted",
         timeout: float = TIMEOUT,
     ) -> ConfigItem:
-        """Return the state at `path`, including every change acknowledged before this call.
+        """Like `read`, but linearizable: the result reflects every write acknowledged before the
+        call.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            namespace: The document's namespace. Defaults to `"default"`.
+            secrets: How to return secrets, as for `read`. Defaults to `"decrypted"`.
+            timeout: Seconds to wait for a quorum. Defaults to 5.
 
         Raises:
-            NoQuorumError: No majority of the voters answered in time.
+            NoQuorumError: If a quorum of voters didn't respond in time.
         """
         require_seconds("timeout", timeout)
         await self._kernel.log.barrier(timeout=timeout)
         return self.read(path, namespace=namespace, secrets=secrets)
 
     def paths(self, *, namespace: str = DEFAULT) -> tuple[str, ...]:
-        """Return the names of all documents that this program may read, sorted. No I/O."""
+        """Return the sorted names of all documents that this process is allowed to read.
+
+        Args:
+            namespace: The namespace to list. Defaults to `"default"`.
+        """
         names = self._resolver.names(namespace)
         return tuple(name for name in names if self._cluster.may_read(namespace, name))
 
     @any_thread
     def watch(
-        self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "open"
+        self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "decrypted"
     ) -> Watch[ConfigItem]:
-        """Return an async iterator over the state at `path`, now and after each change.
+        """Return an async iterator that yields the item at `path` now and after each change.
 
-        A slow reader skips states but always receives the newest. After a delete, the value of the
-        state is None.
+        A slow reader skips intermediate states but always receives the latest. After a delete, the
+        item's value is None.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            namespace: The document's namespace. Defaults to `"default"`.
+            secrets: How to return secrets, as for `read`. Defaults to `"decrypted"`.
         """
         return self._resolver.watch(
             path, namespace, lambda: self.read(path, namespace=namespace, secrets=secrets)
@@ -166,10 +232,15 @@ class Config(Handle):
 
     @any_thread
     def value(self, path: str, type: type[T], *, namespace: str = DEFAULT) -> Value[T]:
-        """Return a typed handle to `path`. No I/O.
+        """Return a typed handle that validates the value at `path`.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            type: The expected type, such as `int`, a dataclass or a pydantic model.
+            namespace: The document's namespace. Defaults to `"default"`.
 
         Raises:
-            TypeError: The type is not supported.
+            TypeError: If the type is not supported.
         """
         parse_path(path)
         codec_of(type, f"config {path!r}")
@@ -179,17 +250,22 @@ class Config(Handle):
     async def check(
         self, name: str, value: Any, *, timeout: float = CHECK_TIMEOUT
     ) -> tuple[ConfigErrorDetail, ...]:
-        """Return what the running programs would refuse about a new value of a document.
+        """Validate a proposed document against every running process, without changing anything.
 
-        They compare it with the types that they have given to `value`. Nothing is changed.
+        Each process checks it against the types that it has declared with `value`.
 
         Args:
-            name: Of a whole document.
-            timeout: Longest wait for a node [s]. A node that does not answer refuses nothing.
+            name: The name of a whole document.
+            value: The proposed contents of the document.
+            timeout: Seconds to wait for each node. Nodes that don't respond are skipped. Defaults
+                to 1.
+
+        Returns:
+            The validation errors, or an empty tuple if no process would reject the value.
 
         Raises:
-            RejectedError: The value contains a hidden secret.
-            TypeError: It cannot be encoded.
+            RejectedError: If the value contains a masked secret.
+            TypeError: If the value can't be encoded.
         """
         require_seconds("timeout", timeout)
         return await in_node(self._values.check(name, _encoded(name, value), timeout))
@@ -234,26 +310,34 @@ class Config(Handle):
         namespace: str = DEFAULT,
         timeout: float = TIMEOUT,
     ) -> int:
-        """Set the value at `path` for the whole cluster; return the document's new version.
+        """Set the value at `path` for the whole cluster, and return the document's new version.
 
         Args:
-            path: Name of a document, or of a field in it: names joined by dots.
-            value: A value of any supported type. Dataclasses and models become maps.
-            if_version: Change the document only if it has this version. 0 means that it does not
-                exist.
-            reason: Appears in the history.
-            secret: Seal the value with the cluster secret. Programs read it as any other value.
-            timeout: Longest wait for the change to be committed [s].
+            path: A document name, optionally followed by dot-separated field names.
+            value: A value of any supported type. Dataclasses and models are stored as maps.
+            if_version: Only write if the document is at this version (compare-and-set), where 0
+                means that it doesn't exist. By default, the write is unconditional.
+            reason: An optional comment for the history and the audit trail.
+            secret: If true, encrypt the value with the cluster secret. Reads decrypt it
+                transparently. Defaults to false.
+            namespace: The document's namespace. Defaults to `"default"`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ConflictError: The document has another version (`version`).
-            LimitError: The document would become too large.
-            RejectedError: The path leads through a value that is not a map, `secret` is set and the
-                cluster has no secret, or a secret would be replaced by a value in clear.
-            NoQuorumError: No majority of the voters answered; nothing was changed.
-            UncertainError: The change may have happened.
-            OverloadedError: Earlier commands left no room until the deadline.
-            TypeError: The value cannot be encoded, or an argument has the wrong type.
+            ConflictError: If the document is not at `if_version`.
+            LimitError: If the document would become too large.
+            RejectedError: If the path passes through a value that is not a map, if `secret` is set
+                but the cluster has no secret, or if a secret would be replaced by plaintext.
+            NoQuorumError: If a quorum of voters didn't respond. Nothing was changed.
+            UncertainError: If the change may or may not have been applied.
+            OverloadedError: If the log was busy with earlier commands until the deadline.
+            TypeError: If the value can't be encoded, or an argument has the wrong type.
+
+        Example:
+            >>> await node.config.set("orders", {"limit": 100}, if_version=0)
+            1
+            >>> await node.config.set("orders.limit", 500, reason="Black Friday")
+            2
         """
         data = _encoded(path, value)
         return await in_node(
@@ -271,9 +355,17 @@ class Config(Handle):
         namespace: str = DEFAULT,
         timeout: float = TIMEOUT,
     ) -> int:
-        """Delete the document or field at `path`; return the document's new version.
+        """Delete the document or field at `path`, and return the document's new version.
 
-        Raises the same errors as `set`. It is not an error if nothing exists at `path`.
+        Deleting something that doesn't exist has no effect. This raises the same errors as `set`.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            if_version: Only delete if the document is at this version. By default, the delete is
+                unconditional.
+            reason: An optional comment for the history and the audit trail.
+            namespace: The document's namespace. Defaults to `"default"`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
         return await self._cluster.write(
             path, None, namespace, timeout, if_version=if_version, reason=reason
@@ -284,9 +376,14 @@ class Config(Handle):
     def history(
         self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "masked"
     ) -> tuple[ConfigVersion, ...]:
-        """Return the last 20 versions of a document, newest first, with the values at `path`.
+        """Return the last 20 versions of a document, newest first, each with its value at `path`.
 
-        Versions of large documents may be removed earlier. No I/O.
+        Fewer versions may be retained for large documents.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            namespace: The document's namespace. Defaults to `"default"`.
+            secrets: How to return secrets, as for `read`. Defaults to `"masked"`.
         """
         name = parse_path(path)[0]
         self._cluster.require("config.read", namespace, name)
@@ -313,12 +410,21 @@ class Config(Handle):
         namespace: str = DEFAULT,
         timeout: float = TIMEOUT,
     ) -> int:
-        """Set the value at `path` to that of an earlier version; return the new version.
+        """Restore the value that `path` had in an earlier version, and return the new version.
 
-        Raises the same errors as `set`.
+        A rollback is an ordinary write, and raises the same errors as `set`.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            version: The version to restore, from `history`.
+            if_version: Only write if the document is currently at this version. By default, the
+                write is unconditional.
+            reason: A comment for the history. Defaults to "rollback to version N".
+            namespace: The document's namespace. Defaults to `"default"`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            RejectedError: The version is not in the history.
+            RejectedError: If `version` is not in the history.
         """
         parse_path(path)
         require_seconds("timeout", timeout)
@@ -345,15 +451,17 @@ class Config(Handle):
     ) -> tuple[AuditRecord, ...]:
         """Return the audit records of the documents that this process may read, newest first.
 
-        Every node holds the latest 10,000 records, so this needs no I/O.
+        Every node holds the latest 10,000 records. No filter applies by default.
 
         Args:
-            name: Only changes of this document.
-            author: Only changes by this account, or by the node with this name.
-            since, until: Only changes between these Unix times.
-            limit: Maximum number of changes.
-            offset: Number of changes to skip.
-            reverse: Return the oldest first.
+            name: Only include changes to this document.
+            author: Only include changes made by the account or node with this name.
+            since: Only include changes at or after this Unix time.
+            until: Only include changes at or before this Unix time.
+            limit: The maximum number of records to return. Defaults to 100.
+            offset: The number of matching records to skip. Defaults to 0.
+            reverse: If true, return the oldest first.
+            namespace: The documents' namespace. Defaults to `"default"`.
         """
         found = (
             record
@@ -366,30 +474,38 @@ class Config(Handle):
         )
         return tuple(islice(found, offset, offset + limit))
 
-    # Layers outside the cluster.
+    # Local layers.
 
     @any_thread
     def override(self, path: str, value: Any) -> None:
-        """Use another value at `path` in this process alone, until `clear_override(path)`. No I/O.
+        """Override the value at `path` in this process only, until you call `clear_override`.
 
-        It wins over the cluster's value and over all other sources.
+        An override takes precedence over the cluster's value and all other sources.
+
+        Args:
+            path: A document name, optionally followed by dot-separated field names.
+            value: A value of any supported type.
 
         Raises:
-            LimitError: There are too many overrides.
-            TypeError: The value cannot be encoded.
+            LimitError: If there are too many overrides.
+            TypeError: If the value can't be encoded.
         """
         parse_path(path)
         in_node_now(partial(self._resolver.override, path, _encoded(path, value)))
 
     def clear_override(self, path: str) -> None:
-        """End the override of exactly this path, if there is one. No I/O."""
+        """Remove an override, if there is one.
+
+        Args:
+            path: The exact path that was passed to `override`.
+        """
         self._resolver.clear_override(path)
 
     def sources(self, path: str = "") -> tuple[ConfigSource, ...]:
-        """Return the sources of configuration on this node, lowest first. No I/O.
+        """Return this node's configuration sources, from lowest to highest precedence.
 
         Args:
-            path: Also return the value that each source has there. Secrets are masked.
+            path: If given, also report each source's value at this path, with secrets masked.
         """
         if not path:
             return tuple(source for source, _ in self._resolver.layers(""))

@@ -42,7 +42,7 @@ from microos.config._secrets import (
 from microos.errors import ConflictError, RejectedError
 
 TIMEOUT = 5.0
-"""Seconds that a change waits for its commit by default."""
+"""The default number of seconds to wait for a change to be committed."""
 
 
 class ClusterDocuments:
@@ -130,7 +130,7 @@ class ClusterDocuments:
             data = self._encrypt(path, data) if secret else data
         self.require("config.write", namespace, name)
         if not isinstance(if_version, int | None):
-            raise TypeError(f"if_version must be an int as returned by `set`, found {if_version!r}")
+            raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
         require_str("reason", reason)
         about = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
         if data is None:
@@ -155,8 +155,8 @@ class ClusterDocuments:
             )
         if not (fields and item.document):
             return item.document or None
-        value = self.plain_at(path, [item.document], "sealed")
-        parent = self.plain_at(path.rpartition(".")[0], [item.document], "sealed")
+        value = self.plain_at(path, [item.document], "encrypted")
+        parent = self.plain_at(path.rpartition(".")[0], [item.document], "encrypted")
         exists = value is not None or (isinstance(parent, dict) and fields[-1] in parent)
         return encode_in_order(value) if exists else None
 
@@ -169,8 +169,8 @@ class ClusterDocuments:
         """
         if contains_mask(data):
             raise RejectedError(
-                f"the new value of config {path!r} contains '(secret)', which stands for a hidden "
-                "secret; change only other fields"
+                f"the new value of config {path!r} contains '(secret)', the placeholder for a "
+                "masked secret; change only the other fields"
             )
         name, *fields = path.split(".")
         item = self.machine.get(namespace, name)
@@ -178,13 +178,13 @@ class ClusterDocuments:
             return
 
         def stored(path: str) -> Any:
-            return self.plain_at(path, [item.document], "sealed")
+            return self.plain_at(path, [item.document], "encrypted")
 
         is_part = bool(fields) and is_sealed(stored(path.rpartition(".")[0]))
         if is_part or not (is_secret or keeps_secrets(stored(path), msgspec.msgpack.decode(data))):
             raise RejectedError(
-                f"the new value of config {path!r} would replace a secret, or a part of one, by a "
-                "value in clear; change only other fields, set the whole secret with secret=True "
+                f"the new value of config {path!r} would replace a secret, or part of one, with "
+                "plaintext; change only the other fields, set the whole secret with secret=True "
                 "(`--secret`), or delete it first"
             )
 
@@ -192,7 +192,7 @@ class ClusterDocuments:
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
-                f"config {path!r} cannot be kept secret, because the cluster has no secret; "
+                f"config {path!r} cannot be encrypted, because the cluster has no secret; "
                 "start its nodes with one from `microos keygen`"
             )
         return seal(data, keyring, self._kernel.runtime.entropy(12))
@@ -208,7 +208,7 @@ class ClusterDocuments:
             new = sealed_again(old, keyring, entropy)
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
-                about = item.version, self._author(), stamp, "seal with the new secret"
+                about = item.version, self._author(), stamp, "re-encrypt with the new secret"
                 command = PutDocument(*item.key, encode_in_order(new), *about)
                 with suppress(ConflictError):  # The concurrent change has used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
@@ -222,7 +222,7 @@ class ClusterDocuments:
         return f"{account}@{self._node_name}"
 
     def _unclaimed(self) -> HandoverBacklog | None:
-        """Report the documents if they will be lost when the last nodes stop."""
+        """Report the documents as a backlog if stopping the last nodes would lose them."""
         kernel, count = self._kernel, self.machine.count
         if (
             not (count and kernel.log.is_local)
@@ -236,6 +236,6 @@ class ClusterDocuments:
 
 
 def _resource(namespace: str, name: str) -> str:
-    """Return the name of a document in rules. `orders@billing` is a part of `orders`."""
+    """Return a document's resource name in the policy. `orders@billing` counts as `orders`."""
     name = name.partition("@")[0]
     return name if namespace == DEFAULT else f"{namespace}:{name}"

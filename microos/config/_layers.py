@@ -1,10 +1,10 @@
-"""Layers: values from outside the cluster, merged with its documents.
+"""Config layers: local sources that are merged with the cluster's documents.
 
     file  <  url  <  cluster  <  environment  <  override          later wins
 
-Maps are merged field by field. Every other value replaces the lower one. That includes null, unlike
-in JSON Merge Patch (RFC 7396), where removing a field would bring back its default. Layers contain
-encoded documents, as the cluster does, so no reader can modify them.
+Maps are merged field by field, and any other value replaces the one below it. That includes null,
+unlike in JSON Merge Patch (RFC 7396), where it would remove the field and so bring back its
+default. Like the cluster, layers hold their documents encoded, so that readers can't mutate them.
 """
 
 from __future__ import annotations
@@ -21,47 +21,58 @@ from microos.config._machine import is_plain
 from microos.config._secrets import is_sealed
 
 Layer = Literal["file", "url", "cluster", "environment", "override"]
-"""The kind of a configuration source."""
+"""The kinds of configuration source, from lowest to highest precedence."""
 
 
 class ConfigSource(msgspec.Struct, frozen=True):
-    """One source of configuration values on this node."""
+    """The status of one of a node's configuration sources, as returned by `Config.sources`.
+
+    Example:
+        >>> await node.config.set("orders.limit", 100)
+        1
+        >>> node.config.override("orders.limit", 5)
+        >>> [(source.layer, source.value) for source in node.config.sources("orders.limit")]
+        [('cluster', 100), ('override', 5)]
+    """
 
     layer: Layer
+    """The kind of source."""
     name: str
-    """The file or the URL."""
+    """The file's path or the URL. It is empty for the other layers."""
     state: Literal["ok", "loading", "failed", "stale"]
-    """`failed`: the last good documents are used. `stale`: this node knows no leader, so it may
-    lack changes."""
+    """The source's health. A `failed` source keeps serving its last good documents, and `stale`
+    means that this node has no leader and may have missed changes.
+    """
     documents: int
-    """Number of its documents."""
+    """The number of documents in the source."""
     age: float | None
-    """Time since the source was last read successfully [s]; None if it never was."""
+    """Seconds since the source was last read successfully, or None if it never has been."""
     error: str
+    """Why the source is failing or stale, or an empty string."""
     value: Any = None
-    """Its value at the path that was asked for."""
+    """The source's value at the requested path."""
 
 
 class Reader(Protocol):
-    """Reads one source. `read` is called in a thread."""
+    """Reads one source. `read` runs in a worker thread."""
 
     def read(self) -> dict[str, bytes]:
-        """Return all documents; the same object if nothing has changed. Raise any exception."""
+        """Return all documents, as the same object if nothing has changed. May raise anything."""
 
 
 class Source:
-    """The documents of one source outside the cluster."""
+    """The documents from one local source."""
 
     def __init__(self, layer: Layer, name: str = "") -> None:
         self.layer: Layer = layer
         self.name = name
         self.documents: Mapping[str, bytes] = {}
-        """Never modified, only replaced: other threads read it."""
+        """Always replaced rather than mutated, because other threads read it."""
         self.error = ""
         self._read_at: float | None = None
 
     def replace(self, documents: Mapping[str, bytes], now: float) -> list[str]:
-        """Use these documents; return the names of those that have changed."""
+        """Replace the documents, and return the names of those that changed."""
         before, self.documents = self.documents, documents
         self.error, self._read_at = "", now
         if before is documents:
@@ -82,7 +93,7 @@ class Source:
 
 
 def merge(lower: Any, upper: Any) -> Any:
-    """Return `lower` changed by `upper`. Neither is modified."""
+    """Return `upper` deep-merged over `lower`, without mutating either."""
     if not (is_map(lower) and is_map(upper)):
         return upper
     merged = dict(lower)
@@ -96,15 +107,15 @@ def merge(lower: Any, upper: Any) -> Any:
 
 
 def is_map(plain: Any) -> bool:
-    """Return whether plain data has fields, unlike a sealed or tagged value."""
+    """Return whether plain data is a real map, rather than an encrypted or tagged value."""
     return isinstance(plain, dict) and not is_sealed(plain) and not is_tag(plain)
 
 
 def with_changes(stored: Any, before: Any, after: Any) -> Any:
-    """Return `stored` with only those fields replaced in which `after` differs from `before`.
+    """Apply to `stored` only the fields in which `after` differs from `before`.
 
-    `before` is `stored` as a declared type sees it. The fields that this type lacks, fills in or
-    spells differently therefore stay as they are stored.
+    `before` is `stored` after a round trip through a declared type. Fields that the type lacks,
+    fills in with defaults or normalizes therefore stay as they were stored.
     """
     if not (is_map(before) and is_map(after) and (is_map(stored) or stored is None)):
         return after
@@ -120,34 +131,36 @@ def with_changes(stored: Any, before: Any, after: Any) -> Any:
 
 
 def documents_of(found: Any) -> dict[str, bytes]:
-    """Return the documents in a map, encoded.
+    """Validate and encode a map of documents.
 
     Raises:
-        ValueError: It is not a map of documents.
+        ValueError: If `found` is not a map of valid documents.
     """
     try:
         plain = msgspec.to_builtins(found, builtin_types=(bytes,), str_keys=True)
         if not isinstance(plain, dict):
-            raise ValueError(f"expected a map of documents, found {type(found).__name__}")
+            raise ValueError(f"expected a map of documents, got {type(found).__name__}")
         for name, value in plain.items():
             if not name or "." in name:
-                raise ValueError(f"document {name!r}: expected a name without dots; nest maps")
+                raise ValueError(
+                    f"document {name!r}: expected a name without dots; use nested maps"
+                )
             if not is_plain(value):
-                raise ValueError(f"document {name!r} is nested too deep")
+                raise ValueError(f"document {name!r} is nested too deeply")
         documents = {name: encode_in_order(value) for name, value in plain.items()}
     except (TypeError, OverflowError, RecursionError) as error:
-        raise ValueError(f"expected plain data, found {error}") from error
+        raise ValueError(f"expected plain data, got {error}") from error
     for name, data in documents.items():
         if len(data) > limits.DOCUMENT_MAX:
             raise ValueError(
-                f"document {name!r} has {len(data)} bytes, and at most {limits.DOCUMENT_MAX} are "
-                "allowed"
+                f"document {name!r} is {len(data)} bytes, which exceeds the limit of "
+                f"{limits.DOCUMENT_MAX}"
             )
     return documents
 
 
 def nested(values: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Return documents that contain the given values by path. Later ones win."""
+    """Build documents from (path, value) pairs. Later pairs override earlier ones."""
     root: dict[str, Any] = {}
     for path, value in values:
         *fields, last = path.split(".")

@@ -1,21 +1,19 @@
-"""State machine 2: the cluster's configuration, as documents by (namespace, name).
+"""State machine 2: the cluster's config documents, keyed by (namespace, name).
 
-Documents are stored as MessagePack in its shortest encoding, with keys in the order written, so
+Documents are stored in the shortest MessagePack encoding, with their keys in the order written, so
 they are byte-identical on every node.
 
-`version` counts the changes of a document. It continues after a delete and a new creation, so a
-compare-and-set never mistakes a new document for an old one. `revision` is the position of a change
-in the log. Patches are applied here and not by the client, so nodes can change different fields of
-one document at the same time.
+`version` counts a document's changes. It keeps counting when a document is deleted and recreated,
+so a compare-and-set never mistakes a new document for an old one (the ABA problem); tombstones are
+retained for the `DOCUMENTS_MAX` most recently deleted documents. `revision` is a change's position
+in the Raft log. Patches are applied here rather than by the client, so nodes can update different
+fields of a document concurrently.
 
-Each change adds a record to the audit trail. The versions of the `DOCUMENTS_MAX` most recently
-deleted documents are remembered.
+Each change appends a record to the audit trail. The history retains the last `HISTORY_VERSIONS`
+versions of each document, up to a total of `HISTORY_BYTES_MAX` for all earlier versions.
 
-The history keeps the last `HISTORY_VERSIONS` versions of each document with their values. All
-earlier versions together take at most `HISTORY_BYTES_MAX`.
-
-All members must accept and refuse the same values. So the decision must not depend on limits of
-a library or on the depth of the caller's stack.
+Every replica must accept and reject exactly the same values, so validation must not depend on a
+library's limits or on the depth of the caller's stack.
 """
 
 from collections import deque
@@ -45,7 +43,7 @@ from microos.raft.machine import TypedMachine
 NUMBER = 2
 
 _Key = tuple[str, str]
-"""(namespace, name)."""
+"""A document's namespace and name."""
 
 _NEVER_WRITTEN = StoredDocument("", "", b"", Version(0), Revision(0))
 _decode_value: Decoder[Any] = Decoder(Any)
@@ -71,9 +69,9 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     def _clear(self) -> None:
         self._documents: dict[_Key, StoredDocument] = {}
         self._deleted: dict[_Key, StoredDocument] = {}
-        """Deleted documents, oldest first."""
+        """Tombstones of deleted documents, oldest first."""
         self._bytes = 0
-        """Size of all documents together."""
+        """The total size of all documents."""
         self._earlier: dict[Revision, StoredDocument] = {}
         """Earlier versions of all documents, in the order in which they were replaced."""
         self._earlier_of: dict[_Key, deque[Revision]] = {}
@@ -83,7 +81,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     def execute(
         self, command: ConfigCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> DocumentWritten:
-        """Apply one command. Cost: O(document)."""
+        """Apply a command, in time proportional to the size of the document."""
         _validate(command)
         key = (command.namespace, command.name)
         present = self.get(*key)
@@ -110,7 +108,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         events.append(DocumentChanged(*key, version, revision, document, author))
         return DocumentWritten(version, revision)
 
-    # Changes of the tables. Only `_forget` and `_store` update them.
+    # Only `_forget` and `_store` modify the document tables.
 
     def _forget(self, key: _Key) -> None:
         self._deleted.pop(key, None)
@@ -126,14 +124,14 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
             if len(self._deleted) > limits.DOCUMENTS_MAX:
                 forgotten = next(iter(self._deleted))
                 self._forget(forgotten)
-                while forgotten in self._earlier_of:  # Its versions would begin at 1 again.
+                while forgotten in self._earlier_of:  # Its version numbers will restart at 1.
                     self._drop_earlier(self._earlier_of[forgotten][0])
             return
         self._documents[key] = item
         self._bytes += len(item.document)
 
     def _add_to_history(self, item: StoredDocument) -> None:
-        """Keep an earlier version; remove the oldest ones beyond the limits."""
+        """Add a version to the history, and evict the oldest ones that exceed the limits."""
         self._earlier[item.revision] = item
         self._earlier_bytes += len(item.document)
         revisions = self._earlier_of.setdefault(item.key, deque())
@@ -150,7 +148,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         item = self._earlier.pop(revision)
         key = item.key
         self._earlier_bytes -= len(item.document)
-        # The version that was replaced first is also the first of its document.
+        # The oldest version overall is also the oldest of its document.
         self._earlier_of[key].popleft()
         if not self._earlier_of[key]:
             del self._earlier_of[key]
@@ -158,13 +156,13 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     def _expect_room(
         self, key: _Key, present: StoredDocument | None, document: bytes | None
     ) -> None:
-        """Refuse growth beyond the limits. Deleting and shrinking are always allowed."""
+        """Reject growth beyond the limits. Deleting and shrinking are always allowed."""
         if document is None:
             return
         if len(document) > limits.DOCUMENT_MAX:
             raise LimitError(
-                f"config document {key[1]!r} would have {len(document)} bytes, and at most "
-                f"{limits.DOCUMENT_MAX} are allowed; split it"
+                f"config document {key[1]!r} would be {len(document)} bytes, which exceeds the "
+                f"limit of {limits.DOCUMENT_MAX}; split it"
             )
         if present is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
@@ -175,7 +173,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         grown = len(document) - (0 if present is None else len(present.document))
         if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
             raise LimitError(
-                f"config document {key[1]!r} cannot grow: all documents together may have "
+                f"config document {key[1]!r} cannot grow: all documents are limited to a total of "
                 f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete some first",
                 reason="quota",
             )
@@ -199,18 +197,18 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         return _wanted(command, current)
 
     def version_of(self, namespace: str, name: str) -> Version:
-        """Return the number of changes of a document, including deletes; 0 if it never existed."""
+        """Return how often a document has changed, including deletes, or 0 if it never existed."""
         return self._known((namespace, name)).version
 
     def history(self, namespace: str, name: str) -> tuple[StoredDocument, ...]:
-        """Return the versions of a document that are kept, oldest first."""
+        """Return a document's retained versions, oldest first."""
         key = (namespace, name)
         earlier = (self._earlier[revision] for revision in self._earlier_of.get(key, ()))
         known = self._known(key)
         return (*earlier, known) if known.version else tuple(earlier)
 
     def names(self, namespace: str) -> tuple[str, ...]:
-        """Return the names of all documents, sorted. Cost: O(n log n)."""
+        """Return the sorted names of the documents in a namespace."""
         return tuple(sorted(name for space, name in self._documents if space == namespace))
 
     def documents(self) -> tuple[StoredDocument, ...]:
@@ -218,7 +216,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         return tuple(self._documents.values())
 
     def _known(self, key: _Key) -> StoredDocument:
-        """Return the current version of a document, which may be deleted or 0."""
+        """Return a document's latest version, which may be a tombstone or version 0."""
         return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
 
     # Snapshots and invariants.
@@ -239,7 +237,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
             self._add_to_history(item)
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(state)."""
+        """Assert all invariants, in time proportional to the size of the state."""
         for key, item in self._documents.items():
             assert item.version > 0
             assert key not in self._deleted
@@ -262,33 +260,33 @@ def _validate(command: ConfigCommand) -> None:
         raise RejectedError("config: a path needs a name and no empty part")
     if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"config: a path has at most {limits.CONFIG_PATH_LENGTH} characters; shorten it"
+            f"config: a path is limited to {limits.CONFIG_PATH_LENGTH} characters; shorten it"
         )
     if len(command.namespace) > limits.NAME_LENGTH or len(command.author) > limits.LABEL_LENGTH:
         raise LimitError(
-            f"config: a namespace has at most {limits.NAME_LENGTH} characters "
-            f"and an author at most {limits.LABEL_LENGTH}"
+            f"config: a namespace is limited to {limits.NAME_LENGTH} characters "
+            f"and an author to {limits.LABEL_LENGTH}"
         )
     if len(command.reason) > limits.CONFIG_REASON_LENGTH:
         raise LimitError(
-            f"config: a reason has at most {limits.CONFIG_REASON_LENGTH} characters; shorten it"
+            f"config: a reason is limited to {limits.CONFIG_REASON_LENGTH} characters; shorten it"
         )
 
 
 def _expect(command: ConfigCommand, present: StoredDocument | None, version: Version) -> None:
-    """Refuse a change that requires another version."""
-    wanted = command.if_version
-    if wanted is None or wanted == version or (wanted == 0 and present is None):
+    """Raise `ConflictError` if the command expects a different version."""
+    expected = command.if_version
+    if expected is None or expected == version or (expected == 0 and present is None):
         return
     state = "" if present is not None or not version else " (deleted)"
     raise ConflictError(
-        f"config document {command.name!r} is at version {version}{state}, not {wanted}; "
-        "read it again and repeat the change"
+        f"config document {command.name!r} is at version {version}{state}, not {expected}; "
+        "read it again and retry"
     )
 
 
 def _wanted(command: ConfigCommand, present: StoredDocument | None) -> bytes | None:
-    """Return the document after the command in canonical form, or None if it is deleted."""
+    """Return the canonical document that results from a command, or None if it is deleted."""
     match command:
         case PutDocument():
             return _canonical(command.document)
@@ -301,11 +299,7 @@ def _wanted(command: ConfigCommand, present: StoredDocument | None) -> bytes | N
 
 
 def _with(present: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:
-    """Return a document with one field set.
-
-    Args:
-        path: Begins with the name of the document.
-    """
+    """Return a document with one field set. `path` starts with the document's name."""
     root = None if present is None else _decode_value(present.document)
     root = {} if root is None else root
     parent = root
@@ -326,14 +320,14 @@ def _with(present: StoredDocument | None, path: tuple[str, ...], value: Any) -> 
 
 
 def _kind(value: object) -> str:
-    """Return the kind of a plain value that is not a map, for messages."""
+    """Describe the type of a non-map value, for error messages."""
     match value:
         case bool():
             return "a boolean"
         case int() | float():
             return "a number"
         case str():
-            return "a text"
+            return "a string"
         case bytes():
             return "a byte string"
         case dict():
@@ -356,10 +350,10 @@ def _canonical(data: bytes) -> bytes:
 
 
 def _value(data: bytes) -> Any:
-    """Decode a plain value.
+    """Decode and validate a plain value.
 
-    All faults have the same message: members with other library versions may find another fault
-    first, but must give the same answer.
+    All failures use the same message, because replicas with different library versions may detect
+    different problems first but must still produce the same result.
     """
     try:
         value = _decode_value(data)
@@ -369,7 +363,7 @@ def _value(data: bytes) -> Any:
         plain = is_plain(value)
     if not plain:
         raise RejectedError(
-            "config: a value may contain only maps with text keys, lists, texts, byte strings, "
+            "config: a value may contain only maps with string keys, lists, strings, byte strings, "
             f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} deep"
         )
     return value

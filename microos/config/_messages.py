@@ -1,15 +1,15 @@
-"""Commands, results and events of the config state machine.
+"""The commands, results and events of the config state machine.
 
-Commands and results are MessagePack arrays that begin with their tag. A document is the
-MessagePack of a plain value: nil, booleans, integers, floats, strings, bytes, arrays, and maps
-with string keys.
+Commands and results are MessagePack arrays that start with their tag. A document is the MessagePack
+encoding of a plain value: nil, booleans, integers, floats, strings, bytes, arrays, and maps with
+string keys.
 """
 
 import msgspec
 
 from microos._base.types import Revision, Version
 
-# Commands. `if_version` is the required version: 0 if the document must not exist, None for any.
+# Commands. `if_version` is the expected version: 0 if the document must not exist, None for any.
 
 
 class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -21,13 +21,13 @@ class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
     if_version: int | None = None
     author: str = ""
     hlc: int = 0
-    """The author's clock. Only displayed."""
+    """The author's hybrid logical clock, for display only."""
     reason: str = ""
-    """Why it was changed. Only displayed."""
+    """The author's comment, for display only."""
 
 
 class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Set one field of a document. Missing maps on its path are created."""
+    """Set one field of a document, creating any missing maps along its path."""
 
     namespace: str
     name: str
@@ -60,7 +60,7 @@ class DocumentWritten(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The command was applied."""
 
     version: Version
-    """New version of the document. Unchanged if there was nothing to delete."""
+    """The document's new version, which is unchanged if there was nothing to delete."""
     revision: Revision
 
 
@@ -75,7 +75,7 @@ class DocumentChanged(msgspec.Struct, frozen=True):
     version: Version
     revision: Revision
     document: bytes | None
-    """MessagePack, or None if it was deleted."""
+    """The encoded document, or None if it was deleted."""
     author: str = ""
 
 
@@ -88,7 +88,7 @@ class StoredDocument(msgspec.Struct, frozen=True, array_like=True):
     namespace: str
     name: str
     document: bytes
-    """MessagePack, identical on every node. Empty if it was deleted."""
+    """The encoded document, byte-identical on every node, or empty if it was deleted."""
     version: Version
     revision: Revision
     author: str = ""

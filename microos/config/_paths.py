@@ -7,7 +7,7 @@ from microos._base.arguments import require_str
 from microos.errors import LimitError
 
 DEFAULT = "default"
-"""The namespace of applications, and the only one that has layers outside the cluster."""
+"""The namespace for application config, and the only one that has local layers."""
 
 
 def document_name(path: str) -> str:
@@ -26,7 +26,7 @@ def parse_path(path: str) -> list[str]:
     parts = path.split(".")
     if not all(parts) or len(path) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"a config path has 1 to {limits.CONFIG_PATH_LENGTH} characters and no empty part, "
-            f"found {path!r}; write names joined by dots, such as orders.limits"
+            f"a config path must have 1 to {limits.CONFIG_PATH_LENGTH} characters and no empty "
+            f"part, got {path!r}; use dot-separated names, such as orders.limits"
         )
     return parts

@@ -36,20 +36,20 @@ from microos.settings import ConfigSettings
 T = TypeVar("T")
 
 FILE_INTERVAL = 0.5
-"""Seconds between two polls of a config file."""
+"""Seconds between polls of a config file."""
 
 
 class ConfigSourceFailed(msgspec.Struct, frozen=True):
-    """A source cannot be read. Its last good documents stay in use."""
+    """A source couldn't be read, so its last good documents stay in use."""
 
     _logged_as = ("warning", "source_failed")
 
     source: str
-    why: str
+    reason: str
 
 
 class ConfigSourceRecovered(msgspec.Struct, frozen=True):
-    """A source can be read again."""
+    """A source that was failing has been read successfully."""
 
     _logged_as = ("info", "source_recovered")
 
@@ -76,7 +76,7 @@ class ConfigResolver:
         self._access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
         self._below: list[Source] = []
-        """Layers below the cluster, lowest first."""
+        """The layers below the cluster's, lowest first."""
         self._above: list[Source] = []
         self._overrides: dict[str, bytes] = {}
         """Encoded values by path."""
@@ -159,7 +159,7 @@ class ConfigResolver:
         return _in(sources, name)
 
     def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
-        """Return the cluster's document, and those that change it on this node."""
+        """Return the cluster's document, followed by the scoped ones that amend it on this node."""
         found = []
         for suffix in self._suffixes:
             item = self._machine.get(namespace, name + suffix)
@@ -199,16 +199,16 @@ class ConfigResolver:
     # Files and URLs.
 
     def _add_readers(self, settings: ConfigSettings) -> None:
-        # Imported here because few nodes need it.
+        # Imported lazily, because few nodes have such sources.
         from microos.config._sources import FileReader, UrlReader, reason_of
 
         for name in settings.files:
             source, reader = Source("file", name), FileReader(name)
             self._below.append(source)
-            # Programs find these values as soon as the node is open.
+            # Read synchronously, so that the values are available as soon as the node is open.
             try:
                 source.replace(reader.read(), self._clock.now())
-            except Exception as error:  # Whatever it is, the other sources are used.
+            except Exception as error:  # No failure here should block the other sources.
                 self._source_failed(source, reason_of(error))
             self._kernel.tasks.on_start(partial(self._follow, source, reader, FILE_INTERVAL))
         if settings.url:
@@ -218,14 +218,14 @@ class ConfigResolver:
             self._kernel.tasks.on_start(partial(self._follow, source, url, settings.url_interval))
 
     async def _follow(self, source: Source, reader: Reader, interval: float) -> None:
-        """Read a source at intervals, until cancelled."""
+        """Poll a source until cancelled."""
         from microos.config._sources import read, reason_of
 
         limiter = trio.CapacityLimiter(1)
         while True:
             try:
                 documents = await read(reader, limiter)
-            except Exception as error:  # Whatever it is, the last good documents stay in use.
+            except Exception as error:  # After any failure, the last good documents stay in use.
                 self._source_failed(source, reason_of(error))
             else:
                 if source.error:
@@ -233,10 +233,10 @@ class ConfigResolver:
                 self._notify(source.replace(documents, self._clock.now()))
             await self._clock.sleep_until(self._clock.now() + interval)
 
-    def _source_failed(self, source: Source, why: str) -> None:
-        if source.error != why:
-            self._kernel.runtime.observe("config", ConfigSourceFailed(source.name, why))
-        source.error = why
+    def _source_failed(self, source: Source, reason: str) -> None:
+        if source.error != reason:
+            self._kernel.runtime.observe("config", ConfigSourceFailed(source.name, reason))
+        source.error = reason
 
     # Watches.
 
@@ -251,7 +251,7 @@ class ConfigResolver:
         return self._watches.watch(f"{namespace}/{parse_path(path)[0]}", current, convert)
 
     def _notify(self, names: Iterable[str]) -> None:
-        """Wake the watches of documents that have changed outside the cluster."""
+        """Wake the watches of documents that changed in a local layer."""
         for name in names:
             self._watches.notify(f"{DEFAULT}/{name}")
 
@@ -274,6 +274,6 @@ class ConfigResolver:
 
 def _in(sources: Iterable[Source], name: str) -> list[bytes]:
     """Return the document `name` of each source that has it."""
-    # One read of `documents` each: another thread may replace them.
+    # Read each `documents` only once, because another thread may replace it.
     found = (source.documents.get(name) for source in sources)
     return [document for document in found if document is not None]

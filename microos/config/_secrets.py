@@ -1,9 +1,9 @@
-"""Secret values in config documents. They are sealed with a key derived from the cluster secret.
+"""Secrets in config documents, encrypted with a key derived from the cluster secret.
 
     {"password": {"microos.sealed": key id + nonce + ciphertext}}
 
-Only the program that reads the value opens it. The log, snapshots, history, audit and the answers
-to the command line contain the sealed value, or `(secret)` in its place.
+A secret is only decrypted in the process that reads it. The Raft log, snapshots, history, audit
+trail and CLI output contain either the ciphertext or the placeholder `(secret)`.
 """
 
 from __future__ import annotations
@@ -22,22 +22,21 @@ MASK = "(secret)"
 _MARK = FIELD.encode()
 _MASKED = encode(MASK)
 
-Secrets = Literal["open", "masked", "sealed"]
-"""How secrets are returned: in clear, as `(secret)`, or as they are stored."""
+Secrets = Literal["decrypted", "masked", "encrypted"]
+"""How secrets are returned: as plaintext, as the placeholder `(secret)`, or as stored."""
 
 
 def is_sealed(value: Any) -> bool:
-    """Return whether a plain value is a sealed one."""
     return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(FIELD), bytes)
 
 
 def seal(data: bytes, keyring: Keyring, nonce: bytes) -> bytes:
-    """Return an encoded value as a sealed one, encoded as well."""
+    """Encrypt an encoded value, and return the encoded envelope."""
     return encode({FIELD: keyring.encrypt_value(data, nonce)})
 
 
 def sealed_again(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) -> Any:
-    """Return a plain value whose secrets are sealed with the present cluster secret."""
+    """Return a plain value with its secrets re-encrypted under the current cluster secret."""
 
     def again(secret: Any) -> Any:
         sealed = secret[FIELD]
@@ -46,33 +45,29 @@ def sealed_again(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) 
         try:
             return {FIELD: keyring.encrypt_value(keyring.decrypt_value(sealed), entropy(12))}
         except DecryptionError:
-            return secret  # Its key was removed too early.
+            return secret  # Its key was retired too early.
 
     return resolve(value, [], again)
 
 
 def opener(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
-    """Return the function that `resolve` applies to sealed values.
-
-    Args:
-        path: For messages.
-    """
+    """Return the function that `resolve` applies to each secret. `path` is for error messages."""
 
     def opened(value: Any) -> Any:
         if secrets == "masked":
             return MASK
-        if secrets == "sealed":
+        if secrets == "encrypted":
             return value
         if keyring is None:
             raise RejectedError(
-                f"config {path!r} contains a secret, and this program has no cluster secret; "
+                f"config {path!r} contains a secret, but this process has no cluster secret; "
                 "set MICROOS_SECRET"
             )
         try:
             return msgspec.msgpack.decode(keyring.decrypt_value(value[FIELD]))
         except DecryptionError as error:
             raise RejectedError(
-                f"config {path!r} was sealed with a cluster secret that this program does not "
+                f"config {path!r} was encrypted with a cluster secret that this process does not "
                 "have; add the old one to MICROOS_SECRET, or set the value again"
             ) from error
 
@@ -80,17 +75,17 @@ def opener(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[An
 
 
 def may_contain_secrets(document: bytes) -> bool:
-    """Return False if an encoded document contains no sealed value. Cost: a search for a text."""
+    """Check an encoded document for secrets with a substring search, which has false positives."""
     return _MARK in document
 
 
 def contains_mask(document: bytes) -> bool:
-    """Return whether an encoded value contains the text `(secret)` where a secret was hidden."""
+    """Return whether an encoded value contains the `(secret)` placeholder."""
     return _MASKED in document
 
 
 def keeps_secrets(old: Any, new: Any) -> bool:
-    """Return whether no secret of a plain value is replaced by something in clear."""
+    """Return whether `new` avoids replacing any of the secrets in `old` with plaintext."""
     if is_sealed(old):
         return new is None or is_sealed(new)
     if isinstance(old, dict) and isinstance(new, dict):
@@ -99,7 +94,7 @@ def keeps_secrets(old: Any, new: Any) -> bool:
 
 
 def resolve(value: Any, fields: list[str], opened: Callable[[Any], Any]) -> Any:
-    """Return the value of a field of a document, with its secrets opened by `opened`."""
+    """Return a field of a document, with the given function applied to each secret in it."""
     for field in fields:
         if is_sealed(value):
             value = opened(value)

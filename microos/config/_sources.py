@@ -1,7 +1,7 @@
-"""Reads config documents from files and from a URL, in threads.
+"""Reads config documents from files and URLs, in worker threads.
 
-A file is read again when its identity, size or time changes. This also detects a file that was
-replaced, or a symbolic link that leads to another file.
+A file is reloaded when its inode, size or modification time changes, which also catches a file that
+was replaced or a symbolic link that was retargeted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from microos._base.extras import missing_extra
 from microos.config._layers import Reader, documents_of
 
 TIMEOUT = 10.0
-"""Longest time to read a source [s]."""
+"""The timeout for reading a source, in seconds."""
 
 REDIRECTS_MAX = 3
 
@@ -47,7 +47,7 @@ class FileReader:
                 self._documents = parse(self._path.suffix, data)
             except ValueError as error:
                 self._fault = str(error)
-        if self._fault:  # The file is not parsed again until it changes.
+        if self._fault:  # Don't parse an invalid file again until it changes.
             raise ValueError(self._fault)
         return self._documents
 
@@ -57,7 +57,7 @@ class _Redirects(HTTPRedirectHandler):
 
 
 class UrlReader:
-    """Reads a TOML or JSON document over HTTP. An unchanged one is not sent again."""
+    """Fetches a TOML or JSON document over HTTP, using conditional requests."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -68,19 +68,19 @@ class UrlReader:
         deadline = time.monotonic() + TIMEOUT
         request = Request(self._url, headers=self._validators)
         try:
-            with build_opener(_Redirects).open(request, timeout=TIMEOUT) as answer:
+            with build_opener(_Redirects).open(request, timeout=TIMEOUT) as response:
                 data = b""
-                while chunk := answer.read1(64 * limits.KIB):
+                while chunk := response.read1(64 * limits.KIB):
                     data += chunk
                     if len(data) > limits.CONFIG_SOURCE_MAX:
                         break
                     if time.monotonic() > deadline:
-                        raise TimeoutError(f"the answer took longer than {TIMEOUT:g} s")
-                suffix = ".toml" if "toml" in answer.headers.get_content_type() else ""
+                        raise TimeoutError(f"the response took longer than {TIMEOUT:g} s")
+                suffix = ".toml" if "toml" in response.headers.get_content_type() else ""
                 self._documents = parse(suffix or Path(self._url).suffix, data)
                 headers = (("If-None-Match", "ETag"), ("If-Modified-Since", "Last-Modified"))
                 self._validators = {
-                    ask: value for ask, name in headers if (value := answer.headers[name])
+                    ask: value for ask, name in headers if (value := response.headers[name])
                 }
         except HTTPError as error:
             error.close()
@@ -90,22 +90,22 @@ class UrlReader:
 
 
 def parse(suffix: str, data: bytes) -> Documents:
-    """Return the documents in a text.
+    """Parse a file or response body into documents.
 
     Args:
-        suffix: `.toml`, `.yaml` or `.yml`; any other is read as JSON.
+        suffix: `.toml`, `.yaml` or `.yml`. Anything else is parsed as JSON.
 
     Raises:
-        ValueError: It is empty, too long or not valid.
+        ValueError: If the data is empty, too large or malformed.
     """
     if len(data) > limits.CONFIG_SOURCE_MAX:
         raise ValueError(f"expected at most {limits.CONFIG_SOURCE_MAX} bytes")
-    if not data:  # Valid TOML, but a full disk or a write in progress leaves such a file, too.
-        raise ValueError("it is empty; write a comment if it is to have no values")
+    if not data:  # This is valid TOML, but is more likely a full disk or a partial write.
+        raise ValueError("it is empty; add a comment if that is intended")
     try:
         return documents_of(_decoded(suffix, data))
     except RecursionError as error:
-        raise ValueError("it is nested too deep") from error
+        raise ValueError("it is nested too deeply") from error
 
 
 def _decoded(suffix: str, data: bytes) -> Any:
@@ -129,21 +129,20 @@ def _decoded(suffix: str, data: bytes) -> Any:
 
 
 async def read(reader: Reader, limiter: trio.CapacityLimiter) -> Documents:
-    """Return the documents of a source without blocking the event loop.
+    """Read a source without blocking the event loop.
+
+    This propagates any exception from the reader, and raises `TimeoutError` after `TIMEOUT`.
 
     Args:
-        limiter: Of one token, so that a source that hangs keeps one thread at most.
-
-    Raises:
-        Exception: Any. `TimeoutError` after `TIMEOUT`.
+        limiter: A single-token limiter, so that a hung source ties up at most one thread.
     """
     with trio.move_on_after(TIMEOUT):
         return await trio.to_thread.run_sync(reader.read, abandon_on_cancel=True, limiter=limiter)
-    raise TimeoutError(f"it did not answer within {TIMEOUT:g} s")
+    raise TimeoutError(f"it did not respond within {TIMEOUT:g} s")
 
 
 def reason_of(error: Exception) -> str:
-    """Return why a source cannot be read, in one line."""
-    inner = getattr(error, "reason", None)  # `URLError` wraps the error of the socket.
+    """Describe in one line why a source couldn't be read."""
+    inner = getattr(error, "reason", None)  # `URLError` wraps the socket error.
     error = inner if isinstance(inner, Exception) else error
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -32,10 +32,10 @@ _DURATION = re.compile(rf"(?:{_PART.pattern})+")
 
 
 def converted(path: str, plain: Any, codec: Codec[T]) -> T:
-    """Return plain data as a value of the declared type.
+    """Convert plain data to the declared type.
 
     Raises:
-        InvalidValueError: It is not valid. The error's path starts with `path`.
+        InvalidValueError: If validation fails. The error's path starts with `path`.
     """
     plain = _with_durations(plain, codec.shape)
     try:
@@ -49,7 +49,7 @@ def converted(path: str, plain: Any, codec: Codec[T]) -> T:
 
 
 def seconds_of(text: str) -> float | None:
-    """Return the seconds of a duration such as `1m30s`, or None if the text is not one."""
+    """Parse a duration such as `1m30s` into seconds, or return None if it isn't one."""
     if not _DURATION.fullmatch(text):
         return None
     return sum(float(number) * UNITS[unit] for number, unit in _PART.findall(text))
@@ -70,7 +70,7 @@ def _with_durations(plain: Any, shape: Shape) -> Any:
 
 
 def _inner(shape: Shape, name: str) -> tuple[str, Shape]:
-    """Return the key and the shape of a field. Its name may be in lowercase, as in a variable."""
+    """Return a field's key and shape. `name` may be lowercased, as in an environment variable."""
     for member in members_of(shape):
         if member.kind == "dict":
             return name, member.parts[1]
@@ -100,7 +100,7 @@ def parse_assignments(
 
 
 def _parsed(text: str, shape: Shape) -> Any:
-    """Return a string from the environment as JSON, unless its type is written as a string."""
+    """Parse a string from the environment as JSON, unless its type is represented as a string."""
     members = members_of(shape)
     if [member.cls for member in members] == [bool] and text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
@@ -113,7 +113,7 @@ def _parsed(text: str, shape: Shape) -> Any:
         return None if shape.is_nullable or not all(takes_text) else text
     if all(takes_text):
         return text
-    # Without a type that settles it, "1.10" and "1234e56" must not turn into other numbers.
+    # Unless the type says otherwise, "1.10" and "1234e56" must not be normalized as numbers.
     is_open = any(takes_text) or any(member.kind == "any" for member in members)
     is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
     is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64

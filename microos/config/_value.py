@@ -43,10 +43,19 @@ T = TypeVar("T")
 
 
 class ConfigErrorDetail(msgspec.Struct, frozen=True):
-    """A field of a proposed value that a running process would reject."""
+    """A validation error in a proposed document, as returned by `Config.check`.
+
+    Example:
+        >>> limit = node.config.value("orders.limit", int)
+        >>> [error] = await node.config.check("orders", {"limit": "many"})
+        >>> error.path
+        'orders.limit'
+    """
 
     path: str
+    """The path of the invalid field."""
     message: str
+    """What is wrong with the field."""
 
 
 class ConfigValueRejected(msgspec.Struct, frozen=True):
@@ -55,16 +64,16 @@ class ConfigValueRejected(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "value_ignored")
 
     path: str
-    why: str
+    reason: str
 
 
 class _ValueSnapshot(msgspec.Struct, frozen=True):
     """The value at a path before or after an update."""
 
     data: bytes
-    """Encoded, so that one update function cannot modify the result of another."""
+    """Kept encoded, so that one update callback can't mutate the result of another."""
     version: int
-    """Version of the document."""
+    """The document's version."""
 
 
 class _ValueUpdateTarget(msgspec.Struct, frozen=True):
@@ -78,13 +87,13 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
     async def read(self, deadline: float) -> _ValueSnapshot:
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
         await self._kernel.log.barrier(timeout=self._left(deadline))
-        # Values of other layers must not be written to the cluster.
+        # Read only the cluster's layer, so that local values don't leak into the write.
         document = cluster.machine.get(namespace, document_name(path))
         documents = [] if document is None else [document.document]
-        data = encode_in_order(cluster.plain_at(path, documents, "sealed"))
+        data = encode_in_order(cluster.plain_at(path, documents, "encrypted"))
         if may_contain_secrets(data):
             raise RejectedError(
-                f"config {path!r} contains a secret, which `update` would store in clear; "
+                f"config {path!r} contains a secret, which `update` would store as plaintext; "
                 "use `set` with secret=True"
             )
         return _ValueSnapshot(data, cluster.machine.version_of(namespace, document_name(path)))
@@ -95,16 +104,28 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         )
 
     async def release(self) -> None:
-        """Do nothing: `read` reserves nothing."""
+        """Do nothing, because `read` takes no lock."""
 
     def _left(self, deadline: float) -> float:
         return max(0.0, deadline - self._kernel.runtime.clock.now())
 
 
 class Value(Handle, Generic[T]):
-    """A handle to one configuration value of a declared type.
+    """A typed handle to a config value. Don't instantiate it; call `Config.value`.
 
-    Texts are accepted for numbers, booleans and durations: `"100"`, `"true"`, `"1m30s"`.
+    Strings are accepted for numbers, booleans and durations, such as `"100"`, `"true"` and
+    `"1m30s"`. If a write is cancelled, it may or may not take effect.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> @dataclass
+        ... class Limits:
+        ...     per_minute: int = 100
+        >>> limits = node.config.value("orders.limits", Limits)
+        >>> limits.current
+        Limits(per_minute=100)
+        >>> await limits.update(lambda old: Limits(old.per_minute * 2))
+        Limits(per_minute=200)
     """
 
     def __init__(self, values: DeclaredValues, path: str, of: type[T], namespace: str) -> None:
@@ -118,45 +139,47 @@ class Value(Handle, Generic[T]):
         self._environment = resolver.environment(path, self._codec)
         self._namespace = namespace
         self._valid = b""
-        """The last value that fitted the type, encoded; empty before the first one."""
+        """The last valid value, encoded, or empty if there hasn't been one."""
         self._fault = ""
-        """Why the present value does not fit, once this was reported."""
+        """The validation error last reported for the current value, so that it is logged only
+        once.
+        """
 
     @property
     def current(self) -> T:
-        """The value as this node knows it, or the type's defaults if none is set. No I/O.
+        """The value from the local replica, or the type's defaults if none is set.
 
-        If a new value does not fit the type, the last valid one stays in use, and the node logs
-        the reason once.
+        If a new value fails validation, the node logs the error once and keeps returning the last
+        valid value. Reading this does no I/O.
 
         Raises:
-            RejectedError: The value does not fit the type, and this program has not read a valid
-                one before; or none is set, and the type has no defaults.
+            RejectedError: If the value is invalid and this process has never read a valid one, or
+                if no value is set and the type has no defaults.
         """
         return self._valid_value(self._plain())
 
     def _plain(self) -> Any:
         documents = self._resolver.documents_of(self._path, self._namespace, self._environment)
-        return self._cluster.plain_at(self._path, documents, "open")
+        return self._cluster.plain_at(self._path, documents, "decrypted")
 
     def _valid_value(self, plain: Any) -> T:
-        """Return plain data as the declared type, or else the last valid value."""
+        """Convert plain data to the declared type, falling back to the last valid value."""
         try:
             value = self._typed(plain)
         except RejectedError as error:
             if plain is None or not self._valid:
                 raise
-            why, before = str(error.__cause__), self._fault
-            self._fault = why
-            if why != before:
-                self._kernel.runtime.observe("config", ConfigValueRejected(self._path, why))
+            reason, before = str(error.__cause__), self._fault
+            self._fault = reason
+            if reason != before:
+                self._kernel.runtime.observe("config", ConfigValueRejected(self._path, reason))
             return self._typed(msgspec.msgpack.decode(self._valid))
         self._valid, self._fault = encode_in_order(plain), ""
         return value
 
     @property
     def version(self) -> int:
-        """Version of the document as this node knows it. No I/O."""
+        """The document's version in the local replica."""
         name = document_name(self._path)
         self._cluster.require("config.read", self._namespace, name)
         return self._cluster.machine.version_of(self._namespace, name)
@@ -165,10 +188,18 @@ class Value(Handle, Generic[T]):
     async def set(
         self, value: T, *, if_version: int | None = None, timeout: float = TIMEOUT
     ) -> int:
-        """Set the value; return the document's new version. Raises the same errors as `Config.set`.
+        """Set the value for the whole cluster, and return the document's new version.
+
+        This raises the same errors as `Config.set`.
+
+        Args:
+            value: An instance of the declared type.
+            if_version: Only write if the document is at this version, where 0 means that it doesn't
+                exist. By default, the write is unconditional.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            TypeError: The value is not of the declared type.
+            TypeError: If the value is not of the declared type.
         """
         path, data = self._path, self._encoded(value)
         return await in_node(
@@ -177,27 +208,28 @@ class Value(Handle, Generic[T]):
 
     @in_caller
     async def update(self, change: Callable[[T], T], *, timeout: float = TIMEOUT) -> T:
-        """Replace the cluster's value by `change(value)` atomically; return the new value.
+        """Atomically replace the cluster's value with `change(value)`, and return the new value.
 
-        Updates that wait on one node are written together, as one change of the document. If
-        `change` raises, the value stays the same and the exception is passed on. Only the fields
-        that `change` modifies are written, so those that this type does not declare survive.
+        Concurrent updates on one node are batched into a single write. If `change` raises, the
+        value is left unchanged and the exception propagates. Only the fields that `change` modifies
+        are written, so fields that this type doesn't declare are preserved.
 
         Args:
-            change: Returns the new value for the current one. May be called several times.
-            timeout: Longest wait for all attempts together [s].
+            change: A function from the current value to the new one. It is called again after a
+                conflict, so it should have no side effects.
+            timeout: The total number of seconds for all attempts. Defaults to 5.
 
         Raises:
-            UnavailableError: Nothing was changed. Other writers changed the document each time, or
-                too many updates are waiting.
-            NoQuorumError, UncertainError, OverloadedError: As `Config.set`.
-            TypeError: `change` returned a value that is not of the declared type.
+            UnavailableError: If every attempt conflicted with another writer, or too many updates
+                are queued. Nothing was changed.
+            NoQuorumError, UncertainError, OverloadedError: As for `Config.set`.
+            TypeError: If `change` returns a value that is not of the declared type.
         """
         require_seconds("timeout", timeout)
         return await in_node(self._update(change, timeout, caller_executor()))
 
     async def _update(self, change: Callable[[T], T], timeout: float, run: Executor) -> T:
-        # `change` sees the present value, so this cannot wait until the new one is written.
+        # Authorize up front rather than at the write, because `change` sees the current value.
         self._cluster.require("config.write", self._namespace, document_name(self._path))
         results: list[T] = []
 
@@ -216,7 +248,7 @@ class Value(Handle, Generic[T]):
 
     @any_thread
     def watch(self) -> Watch[T]:
-        """Return an async iterator over the value, now and after each change."""
+        """Return an async iterator that yields the value now and after each change."""
         return self._resolver.watch(self._path, self._namespace, self._plain, self._valid_value)
 
     def _typed(self, plain: Any) -> T:
@@ -236,13 +268,13 @@ class Value(Handle, Generic[T]):
             ) from error
 
     def _fault_of(self, plain: Any) -> ConfigErrorDetail | None:
-        """Return why a value does not fit the type; None if it does."""
+        """Return the validation error for a value, or None if it is valid."""
         try:
             self._typed(plain)
         except RejectedError as error:
             if plain is None:
                 return ConfigErrorDetail(
-                    self._path, f"is missing, and {type_name(self._of)} needs it"
+                    self._path, f"is missing, but {type_name(self._of)} requires it"
                 )
             cause = error.__cause__
             if isinstance(cause, InvalidValueError):
@@ -254,7 +286,7 @@ class Value(Handle, Generic[T]):
         return self._codec.encode(value, f"config {self._path!r}", "document")
 
 
-CHECK_ENDPOINT = "microos.config.faults"
+CHECK_ENDPOINT = "microos.config.validate"
 """The endpoint at which every node validates a proposed document against its declared types."""
 
 _decode_check: Decoder[tuple[str, bytes]] = Decoder(tuple[str, bytes])
@@ -306,7 +338,7 @@ class DeclaredValues:
             tuple[ConfigErrorDetail, ...],
             timeout,
         )
-        return tuple(dict.fromkeys(fault for found in responses.values() for fault in found))
+        return tuple(dict.fromkeys(error for errors in responses.values() for error in errors))
 
     async def _serve_faults(self, call: IncomingCall) -> bytes:
         name, document = _decode_check(call.body)
@@ -316,7 +348,7 @@ class DeclaredValues:
                 continue
             documents = self._resolver.documents_with(name, document, declared._environment)
             if documents is not None:
-                plain = self._resolver.cluster.plain_at(declared._path, documents, "open")
-                fault = await self._executor(partial(declared._fault_of, plain))
-                found += [fault] if fault else []
+                plain = self._resolver.cluster.plain_at(declared._path, documents, "decrypted")
+                error = await self._executor(partial(declared._fault_of, plain))
+                found += [error] if error else []
         return encode(found)

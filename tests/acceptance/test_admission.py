@@ -497,7 +497,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
         def is_sealed_again() -> bool:
             ring = cluster[0]._kernel.keyring
             assert ring is not None
-            sealed = cluster[0].config.read("db.password", secrets="sealed").value
+            sealed = cluster[0].config.read("db.password", secrets="encrypted").value
             return ring.is_current(sealed[FIELD])
 
         # The second time removes the first secret.

@@ -19,7 +19,7 @@ from microos._net.links import FOREIGN_INTERVAL
 from microos._net.wire import Datagram
 from microos._security.keyring import format_key
 from microos.errors import SettingsError, UnauthorizedError
-from microos.settings import _KINDS, Settings
+from microos.settings import _FIELD_TYPES, Settings
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
 from tests.proc.processes import CLUSTER, Processes, eventually, run_node
@@ -358,7 +358,7 @@ def test_no_setting_disables_tls_verification() -> None:
     words = ("insecure", "verify", "plain", "skip", "trust", "tls")
     source = (ROOT / "_net" / "tls.py").read_text(encoding="utf-8")
 
-    assert [name for name in _KINDS if any(word in name for word in words)] == []
+    assert [name for name in _FIELD_TYPES if any(word in name for word in words)] == []
     assert "settings" not in source
     assert source.count("verify_mode") == source.count("verify_mode = ssl.CERT_REQUIRED") == 1
 

@@ -97,7 +97,7 @@ class FakeConfig:
         self.quorum = True
         self._watches = WatchRegistry()
 
-    def read(self, path: str, *, secrets: Secrets = "open") -> ConfigItem:
+    def read(self, path: str, *, secrets: Secrets = "decrypted") -> ConfigItem:
         return self.states.get(path, ConfigItem(None, 0, 0))
 
     async def read_latest(self, path: str, *, secrets: Secrets, timeout: float) -> ConfigItem:

@@ -148,7 +148,7 @@ async def test_earlier_versions_are_bounded_in_number_and_bytes(
     node.config._machine.check()
 
 
-async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
+async def test_a_secret_is_in_clear_only_for_applications_with_the_cluster_secret(
     nursery: trio.Nursery,
 ) -> None:
     node = OneNode(nursery)
@@ -178,7 +178,7 @@ async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
         seen.append(await invoke(node, verb, **dict[str, Any](arguments)))
     assert "hunter2" not in repr(seen)
     assert b"hunter2" not in config._machine.snapshot()
-    assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="sealed"))
+    assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="encrypted"))
     with pytest.raises(RejectedError, match="would store in clear"):
         await config.value("db", dict[str, Any]).update(lambda value: value)
     await config.delete("db.password")

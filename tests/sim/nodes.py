@@ -341,7 +341,9 @@ class NodesSimulation(Layer):
         if machine.is_client:
             settings = settings._for_client({}).replace(bind=settings.bind)
         # The simulated addresses are outside loopback, which `Settings` refuses without a secret.
-        faults = [fault for fault in settings._faults() if not fault.startswith("bind: ")]
+        faults = [
+            fault for fault in settings._validation_errors() if not fault.startswith("bind: ")
+        ]
         assert not faults, faults
         return settings
 

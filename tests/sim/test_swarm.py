@@ -61,7 +61,7 @@ def test_drawn_settings_are_valid_and_fit_the_quiet_tail(seed: int) -> None:
     raft, gossip = draw_raft(chance, TAIL_MIN), draw_gossip(chance, TAIL_MIN)
     ring, kv = draw_ring(chance), draw_kv(chance)
 
-    assert Settings(raft=raft, gossip=gossip, ring=ring, kv=kv)._faults() == []
+    assert Settings(raft=raft, gossip=gossip, ring=ring, kv=kv)._validation_errors() == []
     assert raft.election_timeout_max * 25 * SECOND <= TAIL_MIN + SECOND
 
 

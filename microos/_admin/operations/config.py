@@ -110,7 +110,7 @@ async def get(
     Example:
         microos config get orders.limits --latest
     """
-    secrets: Literal["sealed", "masked"] = "sealed" if sealed else "masked"
+    secrets: Literal["encrypted", "masked"] = "encrypted" if sealed else "masked"
     if latest:
         item = await node.config.read_latest(path, secrets=secrets, timeout=timeout)
     else:
