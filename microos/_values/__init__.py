@@ -1,19 +1,19 @@
-"""The codec for application values: arguments, results, stored values, events and config.
+"""Serialization of application values: arguments, results, stored values, events and config.
 
     value ─▶ Writer ─▶ plain data ─▶ MessagePack or JSON ─▶ plain data ─▶ validator ─▶ value
                ▲       with tags                                              ▲
              Shape ◀──────────────── the declared type ───────────────────────┘
 
-The writer walks a value along the `Shape` of its declared type, so that only declared fields are
-written. Whatever plain data cannot express is written as a tag (`tags.py`). pydantic validates the
-types that involve pydantic, and msgspec validates all others. Every value is read back before it
-leaves the process, so a value that would not survive fails at its sender.
+The writer walks a value guided by the `Shape` of its declared type, so that only declared fields
+are serialized. Anything that plain data can't express is written as a tag (`tags.py`). pydantic
+validates the types that involve pydantic, and msgspec validates the rest. Every value is
+round-tripped before it leaves the process, so one that wouldn't survive fails at the sender.
 
 Invariants:
 
 - A codec runs application code (validators, properties, `__post_init__`), so it must be called in
   the application's thread, never in the node's.
-- Error messages name the location and the type of a value. They never quote it.
+- Error messages give a value's location and type, but never quote the value.
 
 Protocol messages use `microos._base.codec` instead, whose encoding is canonical.
 """

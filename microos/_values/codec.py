@@ -43,13 +43,13 @@ class _Encoded(NamedTuple):
 
 
 def codec_of(hint: Any, where: str) -> Codec[Any]:
-    """Return the codec of a declared type.
+    """Return the codec for a declared type.
 
     Args:
-        where: What declares the type, such as an endpoint. Error messages start with it.
+        where: The declaration site, such as an endpoint, as a prefix for error messages.
 
     Raises:
-        TypeError: Values of this type could not survive encoding.
+        TypeError: If values of this type can't survive a round trip.
     """
     try:
         hash(hint)
@@ -78,7 +78,7 @@ def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
 
 
 class Codec(Generic[T]):
-    """The codec of one declared type. Immutable and thread-safe. Use `codec_of` to get one."""
+    """An immutable, thread-safe codec for one declared type. Get one from `codec_of`."""
 
     def __init__(self, hint: Any) -> None:
         self.hint = hint
@@ -91,9 +91,9 @@ class Codec(Generic[T]):
         )
         """Whether decoding runs validators, which may return something other than their input."""
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
-        """Whether msgspec can encode the values as they are, and no application code runs."""
+        """Whether msgspec can encode the values directly, without running application code."""
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
-        """In MessagePack. Large strings and bytes need not be searched for them."""
+        """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
         if self._pydantic is None:
             if not self.is_primitive and hint is not Any:
                 _msgspec_schemas([hint], "validation")  # Only this checks nested custom types.
@@ -106,11 +106,11 @@ class Codec(Generic[T]):
         """Validate a value and return its encoding.
 
         Args:
-            where: What the value is written to. Error messages start with it.
+            where: The value's destination, as a prefix for error messages.
 
         Raises:
-            TypeError: The value is not of the declared type, or would be read back differently.
-                Its cause is an `InvalidValueError`.
+            TypeError: If the value is not of the declared type, or doesn't survive a round trip.
+                The cause is an `InvalidValueError`.
         """
         try:
             return self._verified(value, format).data
@@ -118,14 +118,14 @@ class Codec(Generic[T]):
             raise self._wrong_type(where, value, error) from error
 
     def encode_argument(self, value: Any, where: str, format: Format = "msgpack") -> bytes:
-        """Return the encoding of an argument, and leave its validation to the callee.
+        """Encode an argument, leaving its validation to the callee.
 
-        A dict or an ORM object in place of a record is validated here, however, because only that
-        removes its undeclared fields.
+        The exception is a dict or an ORM object that stands in for a record. It is validated here,
+        because only validation strips its undeclared fields.
 
         Raises:
-            TypeError: The value cannot be encoded, or would be read back differently.
-            InvalidValueError: Such a dict or object is not valid.
+            TypeError: If the value can't be encoded, or doesn't survive a round trip.
+            InvalidValueError: If such a stand-in is invalid.
         """
         try:
             data = self._write(value, format, allows_substitutes=False)
@@ -142,10 +142,10 @@ class Codec(Generic[T]):
             raise self._wrong_type(where, value, error) from error
 
     def render(self, value: T, where: str) -> bytes:
-        """Validate a value and return it as ordinary JSON without tags, for an HTTP client.
+        """Validate a value and render it as ordinary, untagged JSON for an HTTP client.
 
         Raises:
-            TypeError: The value is not of the declared type.
+            TypeError: If the value is not of the declared type.
         """
         try:
             validated = self._verified(value, "msgpack").decoded
@@ -160,7 +160,7 @@ class Codec(Generic[T]):
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
     def _verified(self, value: Any, format: Format) -> _Encoded:
-        """Encode a value and read it back, after reducing it to the declared type if necessary."""
+        """Round-trip a value, first reducing it to the declared type if necessary."""
         try:
             data = self._write(value, format, allows_substitutes=False)
         except InvalidValueError:
@@ -179,7 +179,7 @@ class Codec(Generic[T]):
         return _Encoded(data, decoded)
 
     def _is_normalized(self, value: Any, decoded: Any) -> bool:
-        """Return whether validation has left a value as it was; raise if it has corrupted it."""
+        """Return whether validation left a value unchanged, or raise if it corrupted it."""
         found = list(differences(value, decoded, self.shape)) if self._may_change else []
         for path, is_corrupted in found:
             if is_corrupted:
@@ -222,12 +222,12 @@ class Codec(Generic[T]):
 
         Args:
             data: A bytes-like object.
-            is_foreign: Whether something other than a codec has produced it. Tags then have no
-                meaning, so that an HTTP client cannot pass a field off as unset.
+            is_foreign: Whether the data came from something other than a codec. Tags are then
+                ignored, so that an HTTP client can't pass a field off as unset.
 
         Raises:
-            InvalidValueError: The data is malformed or not of the declared type.
-            MicroosError: A validator raised it.
+            InvalidValueError: If the data is malformed or not of the declared type.
+            MicroosError: If a validator raised one.
         """
         is_json = format == "json"
         try:
@@ -248,7 +248,7 @@ class Codec(Generic[T]):
     def convert(
         self, plain: Any, format: Format, *, has_tags: bool = True, strict: bool = True
     ) -> T:
-        """Validate plain data and return its value. The errors are those of `decode`.
+        """Validate plain data and convert it to a value. This raises the same errors as `decode`.
 
         Args:
             strict: If false, msgspec also accepts strings for numbers and booleans.
@@ -287,7 +287,7 @@ def _is_primitive(shape: Shape) -> bool:
 
 
 def _pydantic_validator(hint: Any, shape: Shape) -> Any:
-    """Return the `_pydantic.Validator` of a type, or None if msgspec validates it."""
+    """Return the pydantic validator for a type, or None if msgspec validates it."""
     outer = list(shape.walk(into_models=False))
     requires = {library for each in outer if not each.is_pydantic for library in each.requires}
     if not shape.is_table and any(each.is_table for each in outer):
@@ -313,7 +313,7 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
         return None  # For example, pydantic rejects `typing.TypedDict` on Python 3.11.
 
 
-# msgspec's hooks for the classes that it does not know.
+# msgspec hooks for the classes that it doesn't support natively.
 
 
 def _decode_custom(cls: Any, plain: Any) -> Any:
@@ -349,12 +349,13 @@ def _write_model(model: Any, format: Format) -> Any:
 
 
 def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any]) -> Any:
-    """Validate tagged data, and restore which fields of its models were set.
+    """Validate tagged data, and restore each model's `model_fields_set`.
 
-    Every field is transmitted, because a default may be random or may differ between versions. An
-    unset field must nevertheless bypass validation if possible: defaults are often invalid, as in
-    `name: str = None`, and validators inspect `model_fields_set`. So the first pass omits the
-    fields that held their defaults, and a second pass adds those whose values it got wrong.
+    Every field is transmitted, because a default may be random or differ between versions. Even so,
+    an unset field must bypass validation where possible: defaults are often invalid, as in `name:
+    str = None`, and validators inspect `model_fields_set`. The first pass therefore omits the
+    fields that held their defaults, and later passes add back any that came out with the wrong
+    value.
     """
     writer, marked = Writer(format, _write_model), with_unset_fields(plain, [])
     omit = {
@@ -392,7 +393,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
 
 
 def _models(plain: Any, value: Any, writer: Writer) -> Iterator[tuple[dict[str, Any], Any]]:
-    """Yield each map that lists unset fields, together with the model that it has become."""
+    """Yield each map that lists unset fields, paired with the model that it was decoded to."""
     shape = shape_of_value(value)
     if shape.is_root_model:
         yield from _models(plain, value.root, writer)
@@ -432,7 +433,7 @@ def _models(plain: Any, value: Any, writer: Writer) -> Iterator[tuple[dict[str, 
 def json_schemas(
     codecs: Sequence[Codec[Any]], mode: SchemaMode = "validation"
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return the JSON schema of each type, and the definitions that they refer to."""
+    """Return each type's JSON Schema, and the shared definitions that they refer to."""
     hints = [codec.hint for codec in codecs if codec._pydantic is None]
     from_msgspec, definitions = _msgspec_schemas(hints, mode)
     schemas = [
@@ -466,4 +467,4 @@ def _hoist_definitions(part: Any, definitions: dict[str, Any]) -> None:
 
 
 UNTYPED: Codec[Any] = Codec(Any)
-"""The codec of values without a declared type."""
+"""The codec for values without a declared type."""

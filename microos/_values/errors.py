@@ -15,11 +15,11 @@ _QUOTES_INPUT = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
 
 
 class InvalidValueError(ValueError):
-    """A value does not match its declared type.
+    """A value doesn't match its declared type.
 
     Args:
-        problem: What is wrong.
-        path: Where it is wrong, such as `$.items[0].price`. Dict keys appear as `[...]`.
+        problem: A description of the validation error.
+        path: Its location, such as `$.items[0].price`. Dict keys appear as `[...]`.
     """
 
     def __init__(self, problem: str, path: str = "$") -> None:
@@ -33,7 +33,7 @@ class SubstituteError(InvalidValueError):
 
 
 def without_input(message: str, plain: Any) -> str:
-    """Return a validator's own message without the words that also occur in its input."""
+    """Redact the words in a custom validator's message that also occur in its input."""
     leaves = " ".join(map(_normalized, _leaves(plain)))
 
     def redact(word: re.Match[str]) -> str:
@@ -61,7 +61,7 @@ def without_pydantic_input(text: str) -> str:
 
 
 def redacted(error: Exception, plain: Any = None) -> InvalidValueError:
-    """Return a msgspec error, or an exception raised by a validator, without the value."""
+    """Convert a msgspec error or a validator's exception to one that doesn't quote the value."""
     if isinstance(error, AssertionError) and str(error):
         return InvalidValueError(without_input(str(error), plain))
     if not isinstance(error, msgspec.DecodeError):

@@ -1,4 +1,4 @@
-"""The part of the codec that calls pydantic. Only types that involve pydantic import it."""
+"""The codec's pydantic integration, which is only imported for types that involve pydantic."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ ERRORS_SHOWN = 5
 _FIXED_MESSAGES = set(get_args(pydantic_core.core_schema.ErrorType)) - {
     *("value_error", "assertion_error", "union_tag_invalid", "get_attribute_error"),
 }
-"""The types of errors whose messages cannot contain the input."""
+"""The error types whose messages can't contain the input."""
 
 _WIRE_FORM_ERRORS = {
     *("is_instance_of", "dataclass_exact_type", "decimal_type", "uuid_type"),
     *("date_type", "datetime_type", "time_type", "time_delta_type"),
     *("tuple_type", "set_type", "frozen_set_type"),
 }
-"""The errors with which strict mode rejects the plain form of a valid value."""
+"""The errors that strict mode raises for the wire form of a valid value."""
 
 _HOOKS = (
     *("custom_init", "post_init", "serialization", "serialization_exclude", "validation_alias"),
@@ -41,7 +41,7 @@ class Validator:
     """Validates plain data with pydantic.
 
     Raises:
-        TypeError: pydantic does not support the type, or could not read back what it writes.
+        TypeError: If pydantic doesn't support the type, or couldn't read back its own output.
     """
 
     def __init__(self, hint: Any, shape: Shape) -> None:
@@ -58,7 +58,7 @@ class Validator:
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
         self.may_change = self._is_strict or any(map(_may_change, schemas))
-        """Whether a valid value may be read back differently."""
+        """Whether a valid value might change in a round trip."""
         self._names = {field.name for each in shape.walk() for field in each.fields.values()}
         self._names |= {key for each in shape.walk() for key in each.fields}
         # A field whose only alias is an AliasPath is written under its name.
@@ -66,11 +66,7 @@ class Validator:
         self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
 
     def validate(self, plain: Any) -> Any:
-        """Return plain data as a value of the type. Validators may modify `plain`.
-
-        Raises:
-            InvalidValueError: The data is not valid.
-        """
+        """Convert plain data to the type, or raise `InvalidValueError`. This may mutate `plain`."""
         try:
             if self._is_strict:
                 return self._validate_strict(plain)
@@ -83,7 +79,7 @@ class Validator:
         raise InvalidValueError(f"{found[0].problem} (also: {others})", found[0].path)
 
     def _validate_strict(self, plain: Any) -> Any:
-        """Enforce strict mode, except where it demands instances that no wire format has."""
+        """Enforce strict mode, except where it demands instances that no wire format can carry."""
         attempts = [partial(self._validate, deepcopy(plain))]
         with suppress(pydantic_core.PydanticSerializationError):  # JSON lacks arbitrary bytes.
             attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
@@ -97,7 +93,7 @@ class Validator:
         return self._validate(plain, strict=False, **self._options)
 
     def from_attributes(self, value: Any) -> Any:
-        """Return a value in which models replace ORM objects, or None if it is not valid."""
+        """Convert the ORM objects in a value to models, or return None if it is invalid."""
         with suppress(pydantic.ValidationError):
             return self._validate(value, from_attributes=True, **self._options)
 
@@ -117,7 +113,7 @@ class Validator:
         return InvalidValueError(problem, path)
 
     def render(self, value: Any) -> bytes:
-        """Return a value as JSON in the way that pydantic presents it to HTTP clients."""
+        """Render a value as JSON, the way that pydantic would for an HTTP client."""
         try:
             return self._adapter.dump_json(value, by_alias=True, warnings=False)
         except pydantic_core.PydanticSerializationError:
@@ -130,7 +126,7 @@ class Validator:
 
 
 class _LenientSchema(GenerateJsonSchema):
-    """Describes a type with a custom serializer as any value, instead of failing."""
+    """Describes types that have no JSON Schema as "any value" instead of failing."""
 
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
 
@@ -168,7 +164,7 @@ def _check_fields(model: Shape) -> None:
 
 
 def _check(shape: Shape, where: str, root: Shape | None = None) -> None:
-    """Raise TypeError if a type contains objects that exist only within one process."""
+    """Raise TypeError if a type contains objects that can't leave their process."""
     for inner in shape.walk(into_models=False):
         if inner.is_table and inner is not root:
             raise TypeError(f"{where} is a SQLModel table, which pydantic does not validate")
@@ -188,18 +184,18 @@ def _adapter(shape: Shape) -> pydantic.TypeAdapter[Any]:
 
 
 def json_format(shape: Shape) -> str:
-    """Return the JSON Schema format of a custom shape, or else its type, or an empty string."""
+    """Return a custom shape's JSON Schema `format`, or else its `type`, or an empty string."""
     schema = _adapter(shape).json_schema(schema_generator=_LenientSchema)
     return "" if "contentMediaType" in schema else str(schema.get("format", schema.get("type", "")))
 
 
 def dump(shape: Shape, value: Any, write: Callable[[Any], Any]) -> Any:
-    """Return a value of a custom shape as plain data, using `write` for pydantic's output."""
+    """Serialize a value of a custom shape, passing pydantic's output through `write`."""
     return _serialize(partial(_adapter(shape).dump_python, value), write)
 
 
 def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[Any], Any]) -> Any:
-    """Return some fields of a model as plain data by name, using `write` for pydantic's output."""
+    """Serialize some of a model's fields by name, passing pydantic's output through `write`."""
     include = None if WHOLE_MODEL in fields or "root" in fields else set(fields)
     serialize = partial(cls.__pydantic_serializer__.to_python, model, include=include)
     return _serialize(serialize, write)
@@ -208,7 +204,7 @@ def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[A
 def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> Any:
     # Python mode comes first because JSON mode masks secrets and replaces NaN.
     for mode in ("python", "json"):
-        # The message of a serialization error quotes the value.
+        # Discard serialization errors, because their messages quote the value.
         with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
             return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
     raise InvalidValueError("pydantic cannot serialize it; give its type a serializer")

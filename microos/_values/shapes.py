@@ -1,7 +1,7 @@
-"""Shapes: type hints reduced to the structure that the writer follows.
+"""Shapes: type hints reduced to the structure that guides the writer.
 
-A shape says which fields and items a value has. It says nothing about constraints, which are the
-validator's concern, and it never rejects a type. Recursive types yield cyclic shapes.
+A shape describes a value's fields and items. It leaves constraints to the validator, and never
+rejects a type. Recursive types produce cyclic shapes.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ PRIMITIVES = (NoneType, bool, int, float, str, bytes)
 SCALARS = (*PRIMITIVES, bytearray, memoryview, Enum, date, datetime, time, timedelta, Decimal, UUID)
 
 WHOLE_MODEL = "*"
-"""Stands for a model serializer among the names of fields."""
+"""A pseudo field name that stands for a `model_serializer`."""
 
 _NEUTRAL_ANNOTATIONS = ("SerializeAsAny", "Discriminator", "Tag", "_AllowAnyJson")
-"""Annotations of pydantic that leave the serialized form alone. The last is `JsonValue`'s."""
+"""pydantic annotations that don't affect serialization. The last one comes from `JsonValue`."""
 
 Kind = Literal["any", "scalar", "list", "tuple", "dict", "record", "union", "custom"]
 
@@ -50,7 +50,7 @@ class Field(NamedTuple):
 
     name: str
     key: str
-    """The name under which the validator expects it."""
+    """The key under which the validator expects this field."""
     shape: Shape
     info: Any = None
     """pydantic's `FieldInfo`, if pydantic owns the record."""
@@ -88,13 +88,13 @@ class Shape:
         self.serialized: frozenset[str] = frozenset()
         """The fields of a model that have a `field_serializer`, or else `WHOLE_MODEL`."""
         self.instance_of = cls
-        """The class that its values must have. `Page(...)` counts as a `Page[Item]`."""
+        """The class for instance checks, without type arguments: `Page(...)` is a `Page[Item]`."""
         self.requires: set[str] = set()
-        """The libraries that alone can validate it: `pydantic`, `msgspec`, or neither."""
+        """The libraries needed to validate it, out of `pydantic` and `msgspec`."""
 
     @property
     def is_nullable(self) -> bool:
-        """Whether None is one of its values."""
+        """Whether the type accepts None."""
         return self._allows_none or (
             self.kind == "union" and any(part.is_nullable for part in self.parts)
         )
@@ -154,7 +154,7 @@ def shape_of_value(value: object) -> Shape:
 
 
 def union_of(shapes: Iterable[Shape]) -> Shape:
-    """Return the shape of a value that has one of these shapes."""
+    """Return the union of several shapes."""
     members = list(shapes)
     union = Shape("union", parts=(shape for shape in members if shape.cls is not NoneType))
     union._allows_none = len(union.parts) < len(members)
@@ -177,7 +177,7 @@ def _is_for_pydantic(annotation: Any) -> bool:
 
 
 def _changes_serialization(annotation: Any) -> bool:
-    """Return whether an annotation may give a value a serialized form of its own."""
+    """Return whether an annotation may customize a value's serialized form."""
     name = (annotation if isinstance(annotation, type) else type(annotation)).__name__
     is_neutral = name.endswith("Validator") or name in _NEUTRAL_ANNOTATIONS
     return hasattr(annotation, "__get_pydantic_core_schema__") and not is_neutral
@@ -368,7 +368,7 @@ def _validation_key(name: str, info: Any) -> str:
 
 
 def _type_variables(cls: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
-    """Return what the type variables of a generic class and of its bases stand for."""
+    """Map the type variables of a generic class and its bases to their arguments."""
     own = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
     inherited: dict[Any, Any] = {}
     for base in vars(cls).get("__orig_bases__", ()):

@@ -1,12 +1,12 @@
-"""Tags record what plain data cannot express.
+"""Tags encode what plain data can't express.
 
-    {"$microos.decimal": "9.95"}                       a type that the declaration leaves open
-    {"$microos.float": "nan"}                          a value that JSON lacks
-    {"$microos.dict": [[1, "a"]]}                      keys that the format lacks
-    {"city": null, "$microos.unset": {"city": true}}   the fields of a model that were not set
+    {"$microos.decimal": "9.95"}                       a type that the declaration leaves ambiguous
+    {"$microos.float": "nan"}                          a value that JSON can't represent
+    {"$microos.dict": [[1, "a"]]}                      keys that the format doesn't support
+    {"city": null, "$microos.unset": {"city": true}}   a model's unset fields
 
-Most values need no tag, so other languages can read them as ordinary MessagePack or JSON. The
-idea is that of MongoDB's Extended JSON.
+Most values need no tags, so other languages can read them as ordinary MessagePack or JSON. The
+approach follows MongoDB's Extended JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import msgspec
 
 PREFIX = "$microos."
 MARKER = PREFIX.encode()
-"""Encoded data without these bytes contains no tags."""
+"""If encoded data doesn't contain these bytes, it has no tags."""
 
 UNSET = PREFIX + "unset"
 """Maps each unset field of a model to whether it still holds its default."""
@@ -46,11 +46,11 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
 _NESTED = (dict, list)
 
 FieldIds = Collection[tuple[int, str]]
-"""Fields within tagged data, each given as the `id` of its dict and its key."""
+"""Fields within tagged data, each identified by the `id` of its dict and its key."""
 
 
 def tag(name: str, content: Any) -> dict[str, Any]:
-    """Return a tag of the type `name`."""
+    """Wrap `content` in a tag for the type `name`."""
     return {PREFIX + name: content}
 
 
@@ -60,13 +60,12 @@ def is_tag(plain: Any) -> bool:
 
 
 def untagged(plain: Any, omit: FieldIds = ()) -> Any:
-    """Return a copy of plain data in which values replace their tags.
+    """Return a copy of plain data with each tag replaced by the value that it encodes.
+
+    A malformed tag can raise any exception.
 
     Args:
         omit: The fields to leave out.
-
-    Raises:
-        Exception: A tag is malformed.
     """
     if type(plain) is list:
         return [untagged(item, omit) if type(item) in _NESTED else item for item in plain]
@@ -86,7 +85,7 @@ def untagged(plain: Any, omit: FieldIds = ()) -> Any:
 
 
 def with_unset_fields(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
-    """Append the maps within plain data that list unset fields to `found`, and return it."""
+    """Collect the nested maps that list unset fields into `found`, and return it."""
     if type(plain) is dict:
         if UNSET in plain:
             found.append(plain)
@@ -100,7 +99,7 @@ def with_unset_fields(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any,
 
 
 def mark_as_set(fields: dict[str, Any], key: str) -> None:
-    """Record that a field in the plain data of a model has been assigned."""
+    """Record that a field in a model's plain data has been assigned."""
     unset = fields.get(UNSET)
     if isinstance(unset, dict) and key in unset:
         fields[UNSET] = {name: is_default for name, is_default in unset.items() if name != key}

@@ -1,4 +1,4 @@
-"""Convert a value to plain data along its shape, and detect values that do not survive."""
+"""Converts values to plain data according to their shape, and detects lossy round trips."""
 
 from __future__ import annotations
 
@@ -30,13 +30,15 @@ from microos._values.shapes import (
 from microos._values.tags import PREFIX, UNSET, tag
 
 Format = Literal["msgpack", "document", "json"]
-"""A config `document` allows only string keys. JSON also lacks bytes, NaN and infinity."""
+"""The target format. A config `document` only allows string keys, and JSON also lacks bytes, NaN
+and infinity.
+"""
 
 _MISSING: Any = object()
 
 
 class Writer:
-    """Converts one value to plain data. It does not validate.
+    """Converts one value to plain data, without validating it.
 
     Args:
         write_model: Converts and verifies a record that has validators but no declared type.
@@ -57,13 +59,13 @@ class Writer:
         self._verbatim = _JSON_VERBATIM if format == "json" else _VERBATIM
 
     def write(self, value: Any, shape: Shape, is_ambiguous: bool = False) -> Any:
-        """Return a value as plain data.
+        """Convert a value to plain data.
 
         Args:
-            is_ambiguous: Whether the declared type leaves the value's type open.
+            is_ambiguous: Whether the reader needs a tag to recover the value's type.
 
         Raises:
-            InvalidValueError: The value contains an object that cannot be encoded.
+            InvalidValueError: If the value contains an object that can't be encoded.
         """
         while shape.kind == "union" and len(shape.parts) == 1:
             shape = shape.parts[0]
@@ -286,7 +288,7 @@ def _is_reserved(key: Any) -> bool:
 
 
 def _escaped(plain: dict[Any, Any]) -> dict[Any, Any]:
-    """Return a map in a form in which none of its keys can be mistaken for a tag."""
+    """Escape a map if any of its keys could be mistaken for a tag."""
     return tag("dict", list(map(list, plain.items()))) if any(map(_is_reserved, plain)) else plain
 
 
@@ -315,7 +317,7 @@ def is_instance(value: Any, shape: Shape) -> bool:
 
 
 def member_for(value: Any, union: Shape) -> Shape | None:
-    """Return the member of a union that describes a value best, or None if none does."""
+    """Return the union member that best matches a value, or None if none does."""
     members = members_of(union)
     if len(members) == 1:
         return members[0]
@@ -340,10 +342,10 @@ def member_for(value: Any, union: Shape) -> Shape | None:
 def differences(
     before: Any, after: Any, shape: Shape, path: str = "$", is_validated: bool = False
 ) -> Iterator[tuple[str, bool]]:
-    """Yield the locations at which a value differs from its decoded copy.
+    """Yield the paths at which a value differs from its round-tripped copy.
 
-    Each location comes with whether it lies within an object that had already been validated. If
-    it does, the value has been corrupted; if not, a validator has merely normalized its input.
+    Each path comes with a flag for whether it lies within an object that had already been
+    validated. If so, the value was corrupted; if not, a validator merely normalized its input.
     """
     if shape.kind == "union":
         shape = member_for(before, shape) or ANY
@@ -362,7 +364,7 @@ def differences(
         fields = (field for key, field in shape.fields.items() if key in before)
         parts = ((before[f.key], after.get(f.key), f.shape, f".{f.key}") for f in fields)
     elif not is_instance(after, shape):
-        yield path, True  # Another member of a union has claimed the data.
+        yield path, True  # It was decoded as a different member of a union.
     elif shape.kind == "record":
         is_validated |= shape.is_pydantic or has_post_init(shape.cls)
         parts = (
