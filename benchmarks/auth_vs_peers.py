@@ -44,7 +44,7 @@ from microos._security.access import AccessPolicy, Identity, Rule, acting_as
 from microos._security.keyring import Keyring, format_key
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import StoredAccount
-from microos.auth._tokens import ALGORITHM, Tokens, new_key
+from microos.auth._tokens import ALGORITHM, TokenCodec, new_key
 
 RESULT = Path(__file__).parent / "results" / "auth_vs_peers.txt"
 SEED = 1
@@ -152,7 +152,7 @@ def tokens() -> list[str]:
     key = new_key(os.urandom, keyring, 0)
     account = StoredAccount("ann", scopes=("read", "write"), version=1)
     machine.keys[key.id], machine.accounts["ann"] = key, account
-    checker = Tokens(machine, lambda: "bench", (), time.time)
+    checker = TokenCodec(machine, lambda: "bench", (), time.time)
     token = checker.sign(
         account, account.scopes, key=key, keyring=keyring, id="1", client="ann", ttl=3600
     )

@@ -58,9 +58,9 @@ def parse_duration(text: str) -> float:
     try:
         seconds: float | None = float(text)
     except ValueError:
-        from microos.config._typed import seconds_of  # Few commands need this slow import.
+        from microos.config._typed import duration_seconds  # Few commands need this slow import.
 
-        seconds = seconds_of(text)
+        seconds = duration_seconds(text)
     if seconds is None or math.isnan(seconds):
         raise ValueError(f"expected a duration such as 500ms, 5m or 1h, got {text!r}")
     return seconds

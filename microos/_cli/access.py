@@ -33,7 +33,7 @@ def update_account(target: CommandTarget, name: str, secret: bool, **changes: An
 
 @custom("account recover")
 def recover_account(target: CommandTarget, name: str) -> None:
-    from microos.auth._passwords import proof_of  # Only this command needs it.
+    from microos.auth._passwords import create_recovery_proof  # Only this command needs it.
 
     keyring = target.keyring()
     if keyring is None:
@@ -41,7 +41,9 @@ def recover_account(target: CommandTarget, name: str) -> None:
             f"account {name!r} cannot be recovered without the cluster secret; pass "
             "--secret-file FILE or set MICROOS_SECRET"
         )
-    target.run("account.recover", name=name, proof=proof_of(keyring, name, os.urandom(12)))
+    target.run(
+        "account.recover", name=name, proof=create_recovery_proof(keyring, name, os.urandom(12))
+    )
 
 
 @custom("policy mode")

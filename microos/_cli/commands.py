@@ -172,9 +172,9 @@ def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str,
 def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
     state = target.call("config.get", path=path, sealed=reveal, **options)
     if reveal:
-        from microos.config._secrets import opener, resolve  # Only this option needs them.
+        from microos.config._secrets import resolve, secret_reader  # Only this option needs them.
 
-        state["value"] = resolve(state["value"], [], opener("open", target.keyring(), path))
+        state["value"] = resolve(state["value"], [], secret_reader("open", target.keyring(), path))
     if state["value"] is None and not _config_exists(target, path):
         if target.as_json:
             print_json(state)

@@ -69,7 +69,7 @@ class BackupIncomplete(msgspec.Struct, frozen=True):
     missing_buckets: tuple[str, ...]
 
 
-_decode_head: Decoder[BackupHeader] = Decoder(BackupHeader)
+_decode_header: Decoder[BackupHeader] = Decoder(BackupHeader)
 _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
 
@@ -118,29 +118,33 @@ async def backup(
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
         return data
-    seal = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12))
-    sealed: bytes = await node.runtime.work(seal)
-    return sealed
+    encrypt = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12))
+    encrypted: bytes = await node.runtime.work(encrypt)
+    return encrypted
 
 
 async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float) -> None:
     """Replace the cluster's data with a backup's, in a new epoch. See `Node.restore`."""
     try:
-        mark, head, chunks = await node.runtime.work(partial(_opened, node, data))
-        files = [_decode_file(chunk) for chunk in chunks[head.state :]]
+        mark, header, chunks = await node.runtime.work(partial(_decode_backup, node, data))
+        files = [_decode_file(chunk) for chunk in chunks[header.state :]]
         await node.epochs.replace_state(
-            chunks[: head.state],
-            after=head.epoch,
+            chunks[: header.state],
+            after=header.epoch,
             time=mark.time,
             on_replaced=lambda: events.machine.receive({file.name: file.data for file in files}),
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
-        why = "it is damaged; use another one" if error.reason == "damaged" else error
-        raise RejectedError(f"the backup cannot be restored; nothing was changed: {why}") from error
+        reason = "it is damaged; use another one" if error.reason == "damaged" else error
+        raise RejectedError(
+            f"the backup cannot be restored; nothing was changed: {reason}"
+        ) from error
 
 
-def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, BackupHeader, tuple[bytes, ...]]:
+def _decode_backup(
+    node: Kernel, data: bytes
+) -> tuple[SnapshotMark, BackupHeader, tuple[bytes, ...]]:
     """Decrypt and decode a backup into its log position, header and remaining chunks."""
     if not data.startswith(MAGIC):
         if node.keyring is None:
@@ -155,4 +159,4 @@ def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, BackupHeader, tupl
                 "the original ones"
             ) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
-    return mark, _decode_head(first), tuple(chunks)
+    return mark, _decode_header(first), tuple(chunks)

@@ -123,7 +123,7 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
             raise ValueError(f"{argument} must be positive, got {value!r}")
 
     def decorate(function: Callable[..., Any], /) -> Any:
-        results = _Results(function, name, ttl, timeout)
+        results = _CachedResults(function, name, ttl, timeout)
         wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap_blocking
         call, run = wrap(function, results)
         wrapper: Any = wraps(function)(call)
@@ -139,7 +139,7 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
 _Operation = Callable[[ResultCache], Coroutine[Any, Any, None]]
 
 
-def _wrap_async(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
+def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> tuple[Any, Any]:
     """Return the caching wrapper, and a function that runs an operation on its cache."""
 
     async def call(*args: Any, **kwargs: Any) -> Any:
@@ -158,7 +158,7 @@ def _wrap_async(function: Callable[..., Any], results: _Results) -> tuple[Any, A
     return call, run
 
 
-def _wrap_blocking(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
+def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tuple[Any, Any]:
     """Like `_wrap_async`, for a `def` function."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -190,7 +190,7 @@ async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     return result
 
 
-class _Results:
+class _CachedResults:
     """One cached function's codec, key scheme and per-node caches."""
 
     def __init__(self, function: Callable[..., Any], name: str, ttl: float, timeout: float) -> None:

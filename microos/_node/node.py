@@ -126,7 +126,7 @@ class Node(Handle):
         kernel: Kernel,
         services: Sequence[Service] = (),
         middleware: Sequence[Callable[..., Any]] = (),
-        program: MakeAdapter = in_own_loop,
+        make_adapter: MakeAdapter = in_own_loop,
     ) -> None:
         self._kernel = kernel
         self._token = trio.lowlevel.current_trio_token()
@@ -138,7 +138,7 @@ class Node(Handle):
 
         self._portal = Portal(kernel.tasks.spawn)
         threads = ThreadBridge(self._portal, settings.rpc.threads, runtime.observe)
-        adapter = program(self._portal, threads)
+        adapter = make_adapter(self._portal, threads)
         runtime.loop.ping = adapter.ping
         kernel.shutdown.leases.overdue.callbacks.append(self._portal.abandon_cleanups)
         self._for_application = adapter.wrap(self)
@@ -210,10 +210,16 @@ class Node(Handle):
             for endpoint, durable in service._durable_subscribers:
                 self.event._consumer_groups.add(durable, host.subscriber(endpoint))
         self.db = Databases(
-            kernel, self.discovery, self.router, self.config, self.event, kernel.name, self._offer
+            kernel,
+            self.discovery,
+            self.router,
+            self.config,
+            self.event,
+            kernel.name,
+            self._serve_builtin,
         )
 
-    def _offer(self, service: Service) -> None:
+    def _serve_builtin(self, service: Service) -> None:
         """Start serving a built-in service on the running node."""
         self._host.serve([service])
         own = HandlerRunner(SameLoopAdapter(), None)

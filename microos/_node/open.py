@@ -58,7 +58,7 @@ CONNECT_TIMEOUT = 2.0
 SIBLING_TIMEOUT = 10.0
 """Seconds that a worker without seeds waits for the sibling that holds the directory."""
 
-JOIN_LOOK = 0.01
+JOIN_POLL_INTERVAL = 0.01
 """Seconds between polls while `open` waits for the node to join."""
 
 
@@ -148,11 +148,11 @@ def opener(
         chosen = chosen._for_client(os.environ)  # det: only without seeds
     chosen.validate()
     check_system()
-    report = _reporting(observe)
+    report = _make_observer(observe)
     return partial(_open_system, chosen, report, services, middleware, must_connect, may_share)
 
 
-def _reporting(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
+def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
     """Return an observer that records diagnostic events for `node.logs`.
 
     It forwards them to `observe` if there is one, and otherwise logs those that matter to
@@ -178,7 +178,7 @@ async def _open_system(  # det: closed by its own `async with`
     middleware: Sequence[Callable[..., Any]],
     must_connect: bool,
     may_share: bool,
-    program: MakeAdapter,
+    make_adapter: MakeAdapter,
 ) -> AsyncIterator[Node]:
     if not trio.lowlevel.in_trio_run():
         raise RuntimeError(
@@ -207,7 +207,7 @@ async def _open_system(  # det: closed by its own `async with`
         # Some commands need the Raft log, so the CLI must reach the directory's member.
         has_socket = sharing is None or is_shared
         async with open_in_runtime(
-            runtime, settings, services, middleware, program, stop=True, has_socket=has_socket
+            runtime, settings, services, middleware, make_adapter, stop=True, has_socket=has_socket
         ) as node:
             # Avoid trio's system tasks, whose exceptions crash the whole run as internal errors.
             clock.spawn = node._kernel.tasks.spawn
@@ -354,7 +354,7 @@ async def _join(node: Node) -> None:
     while not (
         kernel.readiness.is_ready or kernel.readiness.finds_nobody or clock.now() > deadline
     ):
-        await clock.sleep_until(clock.now() + JOIN_LOOK)
+        await clock.sleep_until(clock.now() + JOIN_POLL_INTERVAL)
 
 
 @asynccontextmanager
@@ -363,7 +363,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     settings: Settings,
     services: Sequence[Service] = (),
     middleware: Sequence[Callable[..., Any]] = (),
-    program: MakeAdapter = in_own_loop,
+    make_adapter: MakeAdapter = in_own_loop,
     *,
     stop: bool = False,
     has_socket: bool = False,
@@ -411,7 +411,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 tasks.cancel_scope.cancel()
 
     try:
-        node = Node(kernel, services, middleware, program)
+        node = Node(kernel, services, middleware, make_adapter)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_tasks)
             try:
@@ -425,7 +425,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 if stop and has_started:
                     await _wait_stopped(kernel, stopped)
     except BaseExceptionGroup as group:
-        error = _unwrapped(group)
+        error = _unwrap_error(group)
         if stop:
             kernel.shutdown.conclude_interrupted()
             if kernel.shutdown.error is not None:
@@ -450,7 +450,7 @@ async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
         raise
 
 
-def _unwrapped(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _unwrap_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Unwrap a group that holds a single exception.
 
     Cancellations don't count if there are other exceptions, so a block that raises while it is

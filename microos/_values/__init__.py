@@ -1,6 +1,6 @@
 """Serialization of application values: arguments, results, stored values, events and config.
 
-    value ─▶ Writer ─▶ plain data ─▶ MessagePack or JSON ─▶ plain data ─▶ validator ─▶ value
+    value ─▶ writer ─▶ plain data ─▶ MessagePack or JSON ─▶ plain data ─▶ validator ─▶ value
                ▲       with tags                                              ▲
              Shape ◀──────────────── the declared type ───────────────────────┘
 

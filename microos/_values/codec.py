@@ -11,10 +11,10 @@ import msgspec
 
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.extras import missing_extra
-from microos._values.errors import SUPPORTED, InvalidValueError, SubstituteError, redacted
+from microos._values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
 from microos._values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
-from microos._values.tags import MARKER, PREFIX, UNSET, is_tag, untagged, with_unset_fields
-from microos._values.writer import Format, Writer, differences, has_post_init
+from microos._values.tags import MARKER, PREFIX, UNSET, collect_unset_maps, is_tag, resolve_tags
+from microos._values.writer import Format, ValueWriter, differences, has_post_init
 from microos.errors import MicroosError
 
 T = TypeVar("T")
@@ -31,13 +31,13 @@ _PACK_PROBLEMS: dict[type, str] = {
     UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
     OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
 }
-_WOULD_CHANGE = (
+_LOSSY_ROUND_TRIP = (
     "it would be read back differently; make validators idempotent, serializers lossless and the "
     "members of unions distinguishable, and do not exclude fields that hold data"
 )
 
 
-class _Encoded(NamedTuple):
+class _RoundTrip(NamedTuple):
     data: bytes
     decoded: Any
 
@@ -113,7 +113,7 @@ class Codec(Generic[T]):
                 The cause is an `InvalidValueError`.
         """
         try:
-            return self._verified(value, format).data
+            return self._round_trip(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
 
@@ -137,7 +137,7 @@ class Codec(Generic[T]):
                 self._is_normalized(value, decoded)
             return data
         except SubstituteError:
-            return self._verified(value, format).data
+            return self._round_trip(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
 
@@ -148,7 +148,7 @@ class Codec(Generic[T]):
             TypeError: If the value is not of the declared type.
         """
         try:
-            validated = self._verified(value, "msgpack").decoded
+            validated = self._round_trip(value, "msgpack").decoded
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
         return self._render(validated)
@@ -159,7 +159,7 @@ class Codec(Generic[T]):
             return rendered
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
-    def _verified(self, value: Any, format: Format) -> _Encoded:
+    def _round_trip(self, value: Any, format: Format) -> _RoundTrip:
         """Round-trip a value, first reducing it to the declared type if necessary."""
         try:
             data = self._write(value, format, allows_substitutes=False)
@@ -171,19 +171,19 @@ class Codec(Generic[T]):
         else:
             reduced = self.decode(data, format)
             if self._is_normalized(value, reduced):
-                return _Encoded(data, reduced)
+                return _RoundTrip(data, reduced)
         data = self._write(reduced, format, allows_substitutes=True)
         decoded = self.decode(data, format)
         if not self._is_normalized(reduced, decoded):
-            raise InvalidValueError(_WOULD_CHANGE)
-        return _Encoded(data, decoded)
+            raise InvalidValueError(_LOSSY_ROUND_TRIP)
+        return _RoundTrip(data, decoded)
 
     def _is_normalized(self, value: Any, decoded: Any) -> bool:
         """Return whether validation left a value unchanged, or raise if it corrupted it."""
         found = list(differences(value, decoded, self.shape)) if self._may_change else []
         for path, is_corrupted in found:
             if is_corrupted:
-                raise InvalidValueError(_WOULD_CHANGE, path)
+                raise InvalidValueError(_LOSSY_ROUND_TRIP, path)
         return not found
 
     def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
@@ -193,7 +193,7 @@ class Codec(Generic[T]):
                 data = encode_in_order(value)
                 if not (self._may_have_tags and MARKER in data):
                     return data
-        writer = Writer(format, _write_model, allows_substitutes=allows_substitutes)
+        writer = ValueWriter(format, _write_model, allows_substitutes=allows_substitutes)
         try:
             plain = writer.write(value, self.shape)
         except RecursionError:
@@ -212,7 +212,7 @@ class Codec(Generic[T]):
         elif found == expected:
             problem = f"invalid {found}: {error}"
         else:
-            problem = f"expected {expected}, found {found}: {error}"
+            problem = f"expected {expected}, got {found}: {error}"
         return TypeError(f"{where}: {problem}" if where else problem)
 
     # Decoding.
@@ -242,7 +242,7 @@ class Codec(Generic[T]):
             plain = None
             with suppress(*DECODE_ERRORS):
                 plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
-            raise redacted(error, plain) from None
+            raise redact_error(error, plain) from None
         return self.convert(plain, format, has_tags=has_tags)
 
     def convert(
@@ -271,11 +271,11 @@ class Codec(Generic[T]):
             if has_tags and self._has_models:
                 value = _validate_models(plain, format, validate)
             else:
-                value = validate(untagged(plain) if has_tags else plain)
+                value = validate(resolve_tags(plain) if has_tags else plain)
         except (InvalidValueError, MicroosError):
             raise
         except Exception as error:
-            raise redacted(error, plain) from None
+            raise redact_error(error, plain) from None
         return value
 
 
@@ -302,11 +302,11 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
             "an attrs class, msgspec.Meta, an init=False field or a SQLModel table)"
         )
     try:
-        from microos._values.pydantic_support import Validator
+        from microos._values.pydantic_support import PydanticValidator
     except ImportError:
         raise TypeError(missing_extra("this type", "pydantic")) from None
     try:
-        return Validator(hint, shape)
+        return PydanticValidator(hint, shape)
     except TypeError:
         if "pydantic" in requires or shape.is_pydantic:
             raise
@@ -357,7 +357,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     fields that held their defaults, and later passes add back any that came out with the wrong
     value.
     """
-    writer, marked = Writer(format, _write_model), with_unset_fields(plain, [])
+    writer, marked = ValueWriter(format, _write_model), collect_unset_maps(plain, [])
     omit = {
         (id(fields), key)
         for fields in marked
@@ -366,12 +366,12 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     }
     while True:
         try:
-            value = validate(untagged(plain, omit))
+            value = validate(resolve_tags(plain, omit))
         except (InvalidValueError, *DECODE_ERRORS) as error:
             if not omit:
                 raise
             try:  # The reader's type may require a field that the writer's type does not.
-                value, omit = validate(untagged(plain)), set()
+                value, omit = validate(resolve_tags(plain)), set()
             except (InvalidValueError, *DECODE_ERRORS):
                 raise error from None
         models, restored = list(_models(plain, value, writer)) if marked else [], set()
@@ -392,7 +392,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     return value
 
 
-def _models(plain: Any, value: Any, writer: Writer) -> Iterator[tuple[dict[str, Any], Any]]:
+def _models(plain: Any, value: Any, writer: ValueWriter) -> Iterator[tuple[dict[str, Any], Any]]:
     """Yield each map that lists unset fields, paired with the model that it was decoded to."""
     shape = shape_of_value(value)
     if shape.is_root_model:

@@ -32,12 +32,12 @@ class SubstituteError(InvalidValueError):
     """A dict or an ORM object stands in for a record, so it may have undeclared fields."""
 
 
-def without_input(message: str, plain: Any) -> str:
+def redact_input(message: str, plain: Any) -> str:
     """Redact the words in a custom validator's message that also occur in its input."""
-    leaves = " ".join(map(_normalized, _leaves(plain)))
+    leaves = " ".join(map(_normalize, _leaves(plain)))
 
     def redact(word: re.Match[str]) -> str:
-        letters = _normalized(word[0])
+        letters = _normalize(word[0])
         return "..." if len(letters) > 3 and letters in leaves else word[0]
 
     return re.sub(r"[\w@./+-]*\w", redact, message)
@@ -51,19 +51,19 @@ def _leaves(plain: Any) -> Iterator[str]:
         yield str(plain)
 
 
-def _normalized(text: str) -> str:
+def _normalize(text: str) -> str:
     return re.sub(r"[\W_]+", "", text).casefold()
 
 
-def without_pydantic_input(text: str) -> str:
+def redact_pydantic_input(text: str) -> str:
     """Remove the inputs that pydantic quotes in the message of a `ValidationError`."""
     return re.sub(r"input_value=.*, input_type=", "input_type=", text)
 
 
-def redacted(error: Exception, plain: Any = None) -> InvalidValueError:
+def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
     """Convert a msgspec error or a validator's exception to one that doesn't quote the value."""
     if isinstance(error, AssertionError) and str(error):
-        return InvalidValueError(without_input(str(error), plain))
+        return InvalidValueError(redact_input(str(error), plain))
     if not isinstance(error, msgspec.DecodeError):
         return InvalidValueError(f"validation raised {type(error).__name__}")
     if isinstance(error.__cause__, InvalidValueError):  # From a model inside a msgspec type.
@@ -76,5 +76,5 @@ def redacted(error: Exception, plain: Any = None) -> InvalidValueError:
     problem, is_key, path = found.groups() if found else (text, None, "$")
     problem = _QUOTES_INPUT.sub(r"\1", problem)
     if error.__cause__ is not None and not inner_path:  # `__post_init__` wrote the message.
-        problem = without_input(problem, plain)
+        problem = redact_input(problem, plain)
     return InvalidValueError(f"{problem} as a key" if is_key else problem, path + inner_path)

@@ -12,7 +12,7 @@ import pydantic
 import pydantic_core
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
-from microos._values.errors import InvalidValueError, without_input
+from microos._values.errors import InvalidValueError, redact_input
 from microos._values.shapes import WHOLE_MODEL, Shape
 
 ERRORS_SHOWN = 5
@@ -37,7 +37,7 @@ _HOOKS = (
 """The keys of a core schema that may make a value differ from its decoded copy."""
 
 
-class Validator:
+class PydanticValidator:
     """Validates plain data with pydantic.
 
     Raises:
@@ -48,7 +48,7 @@ class Validator:
         try:
             self._adapter = pydantic.TypeAdapter[Any](hint)
             self._adapter.rebuild(raise_errors=True)
-            _check(shape, "a part of it", root=shape)
+            _check_serializable(shape, "a part of it", root=shape)
             for model in shape.walk():
                 if model.is_pydantic:
                     _check_fields(model)
@@ -72,7 +72,7 @@ class Validator:
                 return self._validate_strict(plain)
             return self._validate(plain, **self._options)
         except pydantic.ValidationError as error:
-            found = [self._redacted(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
+            found = [self._redact(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
         if len(found) == 1:
             raise found[0]
         others = "; ".join(dict.fromkeys(map(str, found[1:])))
@@ -97,10 +97,10 @@ class Validator:
         with suppress(pydantic.ValidationError):
             return self._validate(value, from_attributes=True, **self._options)
 
-    def _redacted(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
+    def _redact(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
         problem, path = error["msg"], "$"
         if error["type"] not in _FIXED_MESSAGES:
-            problem = without_input(problem, error["input"])
+            problem = redact_input(problem, error["input"])
         # The location also contains dict keys, which are data, and the labels of union members.
         for index, step in enumerate(error["loc"], 1):
             is_field = step in self._names or (
@@ -160,10 +160,10 @@ def _check_fields(model: Shape) -> None:
             if field.info.is_required():
                 raise TypeError(f"{where} is required but excluded from serialization")
         elif field.name not in serialized and WHOLE_MODEL not in serialized:
-            _check(field.shape, where)
+            _check_serializable(field.shape, where)
 
 
-def _check(shape: Shape, where: str, root: Shape | None = None) -> None:
+def _check_serializable(shape: Shape, where: str, root: Shape | None = None) -> None:
     """Raise TypeError if a type contains objects that can't leave their process."""
     for inner in shape.walk(into_models=False):
         if inner.is_table and inner is not root:

@@ -42,10 +42,10 @@ WHOLE_MODEL = "*"
 _NEUTRAL_ANNOTATIONS = ("SerializeAsAny", "Discriminator", "Tag", "_AllowAnyJson")
 """pydantic annotations that don't affect serialization. The last one comes from `JsonValue`."""
 
-Kind = Literal["any", "scalar", "list", "tuple", "dict", "record", "union", "custom"]
+ShapeKind = Literal["any", "scalar", "list", "tuple", "dict", "record", "union", "custom"]
 
 
-class Field(NamedTuple):
+class RecordField(NamedTuple):
     """One field of a record."""
 
     name: str
@@ -69,12 +69,12 @@ class Shape:
     | `custom` | a type that only pydantic can serialize | none |
     """
 
-    def __init__(self, kind: Kind, cls: Any = object, parts: Iterable[Shape] = ()) -> None:
+    def __init__(self, kind: ShapeKind, cls: Any = object, parts: Iterable[Shape] = ()) -> None:
         self.kind = kind
         self.cls = cls
         """The class of its values."""
         self.parts = list(parts)
-        self.fields: dict[str, Field] = {}
+        self.fields: dict[str, RecordField] = {}
         """The fields of a record, by key."""
         self._allows_none = cls is NoneType
         self.hint: Any = None
@@ -116,7 +116,7 @@ ANY = Shape("any")
 
 def shape_of(hint: Any) -> Shape:
     """Return the shape of a type hint."""
-    return _Builder().shape(hint)
+    return _ShapeBuilder().shape(hint)
 
 
 def hints_of(function: Any) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def _changes_serialization(annotation: Any) -> bool:
     return hasattr(annotation, "__get_pydantic_core_schema__") and not is_neutral
 
 
-class _Builder:
+class _ShapeBuilder:
     def __init__(self) -> None:
         self._named: list[tuple[Any, Shape]] = []
         """Records and aliases, which may refer to themselves. Hints need not be hashable."""
@@ -246,7 +246,7 @@ class _Builder:
         self._named.append((hint, shape))
         self._open_aliases.append(alias)
         variables = dict(zip(alias.__type_params__, arguments, strict=False))
-        shape.parts = [self.shape(_substituted(alias.__value__, variables))]
+        shape.parts = [self.shape(_substitute(alias.__value__, variables))]
         self._open_aliases.pop()
         return shape
 
@@ -302,8 +302,8 @@ class _Builder:
             hints = {}  # The validator reports this if the class is a declared type.
         variables = _type_variables(cls, arguments)
         for name, key in keys.items():
-            inner = self.shape(_substituted(hints.get(name, Any), variables))
-            shape.fields[key] = Field(name, key, inner)
+            inner = self.shape(_substitute(hints.get(name, Any), variables))
+            shape.fields[key] = RecordField(name, key, inner)
         if issubclass(cls, tuple):
             shape.kind, shape.parts = "tuple", [field.shape for field in shape.fields.values()]
         elif issubclass(cls, msgspec.Struct) or hasattr(cls, "__attrs_attrs__"):
@@ -335,11 +335,11 @@ class _Builder:
         config = cls.model_config if shape.is_model else cls.__pydantic_config__
         variables = _type_variables(cls, arguments)
         for name, info in cls.__pydantic_fields__.items():
-            annotation = _substituted(info.annotation, variables)
+            annotation = _substitute(info.annotation, variables)
             if info.metadata:
                 annotation = Annotated[annotation, *info.metadata]
             key = _validation_key(name, info) if config.get("validate_by_alias", True) else name
-            shape.fields[key] = Field(name, key, self.shape(annotation), info)
+            shape.fields[key] = RecordField(name, key, self.shape(annotation), info)
         return shape
 
 
@@ -373,12 +373,12 @@ def _type_variables(cls: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
     inherited: dict[Any, Any] = {}
     for base in vars(cls).get("__orig_bases__", ()):
         if isinstance(get_origin(base), type):
-            given = tuple(_substituted(argument, own) for argument in get_args(base))
+            given = tuple(_substitute(argument, own) for argument in get_args(base))
             inherited |= _type_variables(get_origin(base), given)
     return inherited | own
 
 
-def _substituted(hint: Any, variables: Mapping[Any, Any]) -> Any:
+def _substitute(hint: Any, variables: Mapping[Any, Any]) -> Any:
     if isinstance(hint, TypeVar):
         return variables.get(hint, hint)
     parameters = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()

@@ -59,7 +59,7 @@ def is_tag(plain: Any) -> bool:
     return type(plain) is dict and len(plain) == 1 and next(iter(plain)) in _PARSERS
 
 
-def untagged(plain: Any, omit: FieldIds = ()) -> Any:
+def resolve_tags(plain: Any, omit: FieldIds = ()) -> Any:
     """Return a copy of plain data with each tag replaced by the value that it encodes.
 
     A malformed tag can raise any exception.
@@ -68,15 +68,16 @@ def untagged(plain: Any, omit: FieldIds = ()) -> Any:
         omit: The fields to leave out.
     """
     if type(plain) is list:
-        return [untagged(item, omit) if type(item) in _NESTED else item for item in plain]
+        return [resolve_tags(item, omit) if type(item) in _NESTED else item for item in plain]
     if type(plain) is not dict:
         return plain
     if len(plain) == 1:
         ((key, content),) = plain.items()
         if key in _PARSERS:
-            return _PARSERS[key](untagged(content, omit))
+            return _PARSERS[key](resolve_tags(content, omit))
     copy = {
-        key: untagged(item, omit) if type(item) in _NESTED else item for key, item in plain.items()
+        key: resolve_tags(item, omit) if type(item) in _NESTED else item
+        for key, item in plain.items()
     }
     for key in copy.pop(UNSET, ()):
         if (id(plain), key) in omit:
@@ -84,7 +85,7 @@ def untagged(plain: Any, omit: FieldIds = ()) -> Any:
     return copy
 
 
-def with_unset_fields(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
+def collect_unset_maps(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
     """Collect the nested maps that list unset fields into `found`, and return it."""
     if type(plain) is dict:
         if UNSET in plain:
@@ -94,7 +95,7 @@ def with_unset_fields(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any,
         return found
     for item in plain:
         if type(item) in _NESTED:
-            with_unset_fields(item, found)
+            collect_unset_maps(item, found)
     return found
 
 

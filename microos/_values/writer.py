@@ -21,7 +21,7 @@ from microos._values.shapes import (
     PRIMITIVES,
     SCALARS,
     WHOLE_MODEL,
-    Field,
+    RecordField,
     Shape,
     members_of,
     shape_of_value,
@@ -37,7 +37,7 @@ and infinity.
 _MISSING: Any = object()
 
 
-class Writer:
+class ValueWriter:
     """Converts one value to plain data, without validating it.
 
     Args:
@@ -172,7 +172,7 @@ class Writer:
         plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):
             raise InvalidValueError("two keys of a dict have the same encoding; remove one")
-        return _escaped(plain)
+        return _escape_keys(plain)
 
     def _record(self, value: Any, shape: Shape) -> Any:
         write, fields = self.write, shape.fields
@@ -198,13 +198,15 @@ class Writer:
             plain = {config.tag_field: config.tag, **plain}
         return list(plain.values()) if config.array_like else plain
 
-    def _substitute(self, value: Any, fields: Iterable[Field]) -> Any:
+    def _substitute(self, value: Any, fields: Iterable[RecordField]) -> Any:
         """Write a dict or an ORM object in place of a record."""
         if not self._allows_substitutes:
-            raise SubstituteError(f"found {type(value).__name__} in place of a record")
+            raise SubstituteError(f"got {type(value).__name__} in place of a record")
         if isinstance(value, Mapping):
             shapes = {name: field.shape for field in fields for name in (field.name, field.key)}
-            return _escaped({k: self.write(item, shapes.get(k, ANY)) for k, item in value.items()})
+            return _escape_keys(
+                {k: self.write(item, shapes.get(k, ANY)) for k, item in value.items()}
+            )
         if _is_array(value) and not hasattr(value, "_fields"):
             return self.write(value, ANY)
         plain = {}
@@ -223,7 +225,7 @@ class Writer:
         if serialized:
             from microos._values import pydantic_support as _pydantic
 
-            dumped = _pydantic.dump_model(cls, value, serialized, self._dumped)
+            dumped = _pydantic.dump_model(cls, value, serialized, self._write_dumped)
         if shape.is_root_model:
             return dumped if serialized else write(value.root, shape.fields["root"].shape)
         if WHOLE_MODEL in serialized:
@@ -264,17 +266,17 @@ class Writer:
             from microos._values import pydantic_support as _pydantic
         except ImportError:
             return self.write(value, ANY)
-        return _pydantic.dump(shape, value, lambda dumped: self._dumped(dumped, is_ambiguous))
+        return _pydantic.dump(shape, value, lambda dumped: self._write_dumped(dumped, is_ambiguous))
 
-    def _dumped(self, value: Any, is_ambiguous: bool = False) -> Any:
+    def _write_dumped(self, value: Any, is_ambiguous: bool = False) -> Any:
         """Write the output of a pydantic serializer."""
         if isinstance(value, dict):
             if all(type(key) is str for key in value):
-                return _escaped({key: self._dumped(item) for key, item in value.items()})
+                return _escape_keys({key: self._write_dumped(item) for key, item in value.items()})
         elif hasattr(value, "get_secret_value"):
             value = value.get_secret_value()
         elif isinstance(value, list):
-            return [self._dumped(item) for item in value]
+            return [self._write_dumped(item) for item in value]
         return self.write(value, _SCALAR, is_ambiguous)
 
 
@@ -287,7 +289,7 @@ def _is_reserved(key: Any) -> bool:
     return type(key) is str and key.startswith(PREFIX)
 
 
-def _escaped(plain: dict[Any, Any]) -> dict[Any, Any]:
+def _escape_keys(plain: dict[Any, Any]) -> dict[Any, Any]:
     """Escape a map if any of its keys could be mistaken for a tag."""
     return tag("dict", list(map(list, plain.items()))) if any(map(_is_reserved, plain)) else plain
 
@@ -302,7 +304,7 @@ def _stays_hashable(value: Any) -> bool:
     return isinstance(value, SCALARS)
 
 
-def _holds_default(model: Any, field: Field) -> bool:
+def _holds_default(model: Any, field: RecordField) -> bool:
     """Return whether the reader can leave an unset field to its default."""
     value = getattr(model, field.name)
     if value is not None and get_origin(field.info.annotation) is Literal:

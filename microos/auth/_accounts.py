@@ -92,7 +92,7 @@ class Accounts(Handle):
         return without_secret(self._stored(name))
 
     def _stored(self, name: str) -> StoredAccount:
-        account = self._machine.accounts.get(checked_name(name))
+        account = self._machine.accounts.get(normalize_name(name))
         if account is None:
             raise ConflictError(f"there is no account {name!r}", reason="absent")
         return account
@@ -127,7 +127,7 @@ class Accounts(Handle):
             ConflictError: If the name is taken (`exists`).
             ValueError: If an argument is invalid.
         """
-        account = StoredAccount(checked_name(name), is_user=user)
+        account = StoredAccount(normalize_name(name), is_user=user)
         account = with_properties(account, scopes, redirects, metadata)
         chosen = self._driver.new_secret() if secret is None else secret
         account = await self._with_secret(account, chosen)
@@ -164,20 +164,20 @@ class Accounts(Handle):
             RejectedError: If the change would leave an enforced policy without an administrator.
             ValueError: If an argument is invalid.
         """
-        present = self._stored(name)
+        current = self._stored(name)
         account = with_properties(
-            present,
-            present.scopes if scopes is None else scopes,
-            present.redirects if redirects is None else redirects,
-            present.metadata if metadata is None else metadata,
+            current,
+            current.scopes if scopes is None else scopes,
+            current.redirects if redirects is None else redirects,
+            current.metadata if metadata is None else metadata,
         )
         if disabled is not None:
             account = msgspec.structs.replace(account, is_disabled=disabled)
         if secret is not None:
             account = await self._with_secret(account, secret)
-        if can_administrate(present) and not can_administrate(account):
-            self._expect_other_admin(present.name)
-        ends = bool(secret is not None or disabled or set(present.scopes) - set(account.scopes))
+        if is_administrator(current) and not is_administrator(account):
+            self._require_other_admin(current.name)
+        ends = bool(secret is not None or disabled or set(current.scopes) - set(account.scopes))
         await self._log.submit(UpdateAccount(self._log.about(), account, ends), timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
@@ -191,8 +191,8 @@ class Accounts(Handle):
             ConflictError: If there is no such account (`absent`).
             RejectedError: If this would leave an enforced policy without an administrator.
         """
-        name = checked_name(name)
-        self._expect_other_admin(name)
+        name = normalize_name(name)
+        self._require_other_admin(name)
         await self._log.submit(DeleteAccount(self._log.about(), name), timeout)
 
     async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
@@ -228,21 +228,21 @@ class Accounts(Handle):
         Raises:
             UnauthorizedError: If the proof is invalid (`unauthenticated`).
         """
-        if not passwords.proves(self._driver.issuer.keyring(), name, proof):
+        if not passwords.verify_recovery_proof(self._driver.issuer.keyring(), name, proof):
             raise UnauthorizedError(
                 f"account {name!r}: the cluster secret is wrong; use this cluster's secret",
                 reason="unauthenticated",
             )
-        present = self._machine.accounts.get(checked_name(name))
-        if present is None:
+        current = self._machine.accounts.get(normalize_name(name))
+        if current is None:
             return await self.create(name, scopes=[ADMIN], timeout=timeout)
-        secret, scopes = self._driver.new_secret(), {*present.scopes, ADMIN}
+        secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
         await self.update(name, secret=secret, scopes=scopes, disabled=False, timeout=timeout)
         return secret
 
-    def _expect_other_admin(self, name: str) -> None:
+    def _require_other_admin(self, name: str) -> None:
         """Raise `RejectedError` if the policy is enforced and this is its only administrator."""
-        admins = [a.name for a in self._machine.accounts.values() if can_administrate(a)]
+        admins = [a.name for a in self._machine.accounts.values() if is_administrator(a)]
         if self._machine.mode == "enforce" and admins == [name]:
             raise RejectedError(
                 f"the account {name!r} is the last one with the scope 'admin', so nobody could "
@@ -271,7 +271,7 @@ def without_secret(stored: StoredAccount) -> Account:
     )
 
 
-def checked_name(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Validate an account name and return it in lowercase."""
     require_str("name", name)
     if not NAME.fullmatch(name):
@@ -324,6 +324,6 @@ def check_redirect(url: str) -> None:
         )
 
 
-def can_administrate(account: StoredAccount) -> bool:
+def is_administrator(account: StoredAccount) -> bool:
     """Return whether this account can authenticate and then change the policy."""
     return ADMIN in account.scopes and bool(account.secret) and not account.is_disabled

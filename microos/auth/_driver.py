@@ -23,7 +23,7 @@ from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
 
 
-class ChangeAllowed(msgspec.Struct, frozen=True):
+class HttpChangeAuthorized(msgspec.Struct, frozen=True):
     """An account was authorized to make a change over HTTP."""
 
     _logged_as = ("info", "change_allowed")
@@ -53,7 +53,7 @@ class AuthDriver(Handle):
         self.secrets = SecretChecker(kernel, self.log)
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
         access.known, access.verify = self.issuer.tokens.known, self.issuer.verify
-        access.learn = self._learn
+        access.learn = self._sync_policy
         # Without a cluster secret, rules cannot be enforced.
         access.is_known = kernel.settings.secret is None or kernel.local.has_state
         if settings.client_id:
@@ -65,7 +65,7 @@ class AuthDriver(Handle):
         """Return a random 256-bit secret."""
         return tokens.base64url(self._kernel.runtime.entropy(32))
 
-    async def admit(self, token: str, verb: str, scope: str, *, changes: str = "") -> Identity:
+    async def admit(self, token: str, operation: str, scope: str, *, changes: str = "") -> Identity:
         """Return the identity of a token that may run an admin operation over the network.
 
         Args:
@@ -76,9 +76,11 @@ class AuthDriver(Handle):
             UnauthorizedError: If the token is invalid (`unauthenticated`) or insufficient.
         """
         identity = await self.issuer.verify(token)
-        self._access.check_command(verb, identity, scope, over_http=True)
+        self._access.check_command(operation, identity, scope, over_http=True)
         if changes:
-            self._kernel.telemetry.note("auth", ChangeAllowed(identity.name, verb, changes))
+            self._kernel.telemetry.note(
+                "auth", HttpChangeAuthorized(identity.name, operation, changes)
+            )
         return identity
 
     def _on_event(self, event: object) -> None:
@@ -98,13 +100,13 @@ class AuthDriver(Handle):
         has_account = bool(self._settings.client_id)
         if has_account or not self._access.is_known:
             with suppress(MicroosError):
-                await self._learn(TIMEOUT)
+                await self._sync_policy(TIMEOUT)
         if has_account:
             await self.own_token.run()
         else:
             self.own_token.has_tried.set()
 
-    async def _learn(self, timeout: float) -> None:
+    async def _sync_policy(self, timeout: float) -> None:
         """Wait until all previously committed accounts and rules have been applied."""
         await self._kernel.log.barrier(timeout=timeout)
         self._access.is_known = True

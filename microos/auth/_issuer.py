@@ -33,7 +33,7 @@ from microos.settings import AuthSettings
 KEY_ROTATION_INTERVAL = 30 * 24 * 3600.0
 """The age in seconds at which a signing key is replaced."""
 
-KEY_PAUSE = 1.0
+KEY_LOOKUP_INTERVAL = 1.0
 """The minimum number of seconds between lookups of unknown signing keys."""
 
 KEY_TIMEOUT = 5.0
@@ -79,13 +79,13 @@ class TokenIssuer:
         self._settings = settings
         self._clock = kernel.runtime.clock
         self._log = log
-        self.tokens = tokens.Tokens(log.machine, self.name, services, self._clock.wall)
+        self.tokens = tokens.TokenCodec(log.machine, self.name, services, self._clock.wall)
         self._looking_for_key = trio.Lock()
         self._looked_for_key = -inf
         self._had_leader = -inf
         """The last time at which this node is known to have had a leader."""
         kernel.telemetry.follow(LeaderChanged, self._leader_changed)
-        kernel.reencryption.register(self._seal_again)
+        kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:
         """Return the cluster's name in tokens: `auth.issuer`, or else its label and ID."""
@@ -124,12 +124,12 @@ class TokenIssuer:
                 f"the account {account.name!r} does not have the scope {missing}",
                 reason="invalid_scope",
             )
-        self._expect_recent()
+        self._require_fresh_replica()
         keyring = self.keyring()
         key = await self._signing_key()
         machine = self._log.machine
-        present = machine.accounts.get(account.name)
-        is_same = present is not None and present.valid_from == account.valid_from
+        current = machine.accounts.get(account.name)
+        is_same = current is not None and current.valid_from == account.valid_from
         if not is_same or (login and login not in machine.logins):
             # The account changed while we waited. A token signed now would be valid even though the
             # secret or login behind it no longer is.
@@ -152,7 +152,7 @@ class TokenIssuer:
         )
         return Token(text, int(ttl), tuple(allowed))
 
-    def _expect_recent(self) -> None:
+    def _require_fresh_replica(self) -> None:
         """Raise `NoQuorumError` if this node's replica of the accounts may be too stale."""
         now = self._clock.now()
         if self._kernel.log.has_leader:
@@ -195,10 +195,10 @@ class TokenIssuer:
         key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), about.time)
         await self._log.submit(AddSigningKey(about, key, newest), timeout)
 
-    async def _seal_again(self) -> None:
+    async def _reencrypt(self) -> None:
         """Rotate the signing key if it is encrypted with an earlier cluster secret."""
         newest = next(reversed(self._log.machine.keys.values()), None)
-        if newest is not None and not self.keyring().is_current(newest.sealed):
+        if newest is not None and not self.keyring().is_current(newest.encrypted_key):
             with suppress(ImportError, LimitError):  # This node may lack the `auth` extra.
                 await self.rotate(KEY_TIMEOUT)
 
@@ -211,7 +211,7 @@ class TokenIssuer:
         except tokens.UnknownKeyError:
             async with self._looking_for_key:
                 # Rate-limit lookups: new keys are rare, but anyone can forge an unknown key ID.
-                if self._clock.now() >= self._looked_for_key + KEY_PAUSE:
+                if self._clock.now() >= self._looked_for_key + KEY_LOOKUP_INTERVAL:
                     self._looked_for_key = self._clock.now()
                     await self._log.catch_up()
             return self.tokens.verify(token)

@@ -16,10 +16,10 @@ from microos.errors import MicroosError
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
 
-BARRIER = 1.0
+BARRIER_TIMEOUT = 1.0
 """Seconds to wait when catching up with changes that another node has just made."""
 
-RETRY = 5.0
+RETRY_DELAY = 5.0
 """Seconds to back off after failing to catch up."""
 
 
@@ -68,10 +68,10 @@ class AuthLog:
             if self._caught_up < now:
                 self._caught_up = self._clock.now()
                 try:
-                    await self._kernel.log.barrier(timeout=BARRIER)
+                    await self._kernel.log.barrier(timeout=BARRIER_TIMEOUT)
                     self._is_current = True
                 except MicroosError:
                     # Without a backoff, each forged token would tie up a web server thread.
-                    self._caught_up = self._clock.now() + RETRY
+                    self._caught_up = self._clock.now() + RETRY_DELAY
                     self._is_current = False
             return self._is_current

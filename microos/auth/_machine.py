@@ -77,7 +77,7 @@ CODE_TTL = 600
 LOGIN_TTL = 14 * 24 * 3600
 """Seconds after which an unused refresh token expires."""
 
-REPETITION = 10
+RETRY_WINDOW = 10
 """Seconds within which a client may retry a refresh."""
 
 LOGINS_PER_ACCOUNT = 100
@@ -132,7 +132,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> AuthResult:
         """Apply a command. Most take constant time, and a few scan all accounts or logins."""
-        self._forget(stamp.time)
+        self._expire(stamp.time)
         self.revision = pack_position(stamp.epoch, stamp.index)
         events.append(AuthStateChanged())  # Even a rejected command can end a login.
         result = self._apply(command, stamp.time)
@@ -143,7 +143,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def _apply(self, command: AuthCommand, now: int) -> AuthResult:
         match command:
             case CreateAccount(_, account):
-                self._expect_room("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
+                self._check_capacity("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
                 if account.name in self.accounts:
                     raise ConflictError(
                         f"there is already an account {account.name!r}; choose another name",
@@ -153,16 +153,16 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 self._log(command, "create account", account.name)
                 return AuthCommandApplied(1)
             case UpdateAccount(_, account, ends_tokens):
-                present = self._account(account.name)
-                if present.version != account.version:
+                current = self._account(account.name)
+                if current.version != account.version:
                     raise ConflictError(
-                        f"account {account.name!r} is at version {present.version}, but the change "
+                        f"account {account.name!r} is at version {current.version}, but the change "
                         f"expects version {account.version}; read it again"
                     )
-                changes = _differences(present, account)
-                self._put(account, version=present.version + 1, ends_tokens=ends_tokens)
+                changes = _describe_changes(current, account)
+                self._put(account, version=current.version + 1, ends_tokens=ends_tokens)
                 self._log(command, "change account", account.name, changes)
-                return AuthCommandApplied(present.version + 1)
+                return AuthCommandApplied(current.version + 1)
             case DeleteAccount(_, name):
                 self._account(name)
                 del self.accounts[name]
@@ -172,7 +172,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case AddSigningKey():
                 return self._add_key(command, now)
             case AddRule(_, rule):
-                self._expect_room("rules", len(self.rules), limits.RULES_MAX)
+                self._check_capacity("rules", len(self.rules), limits.RULES_MAX)
                 rule = _unnumbered(rule)
                 number = next((n for n, r in self.rules.items() if _unnumbered(r) == rule), 0)
                 if not number:
@@ -195,7 +195,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 user = self.accounts.get(code.account)
                 if user is None or user.valid_from != code.valid_from:
                     # The submitting node was stale, and so it accepted an old password.
-                    raise _invalid(f"the account {code.account!r} was changed concurrently")
+                    raise _invalid_grant(f"the account {code.account!r} was changed concurrently")
                 if len(self.codes) >= limits.CODES_MAX:
                     # Evict the oldest, because rejecting would let one user lock out the rest.
                     del self.codes[next(iter(self.codes))]
@@ -251,21 +251,23 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
         code = self.codes.get(command.digest)
         if code is None or code.client != command.client:
-            raise _invalid("the code is unknown, expired, or belongs to another client")
+            raise _invalid_grant("the code is unknown, expired, or belongs to another client")
         if code.login:
             if code.login in self.logins:
                 self._log(command, "end login", code.account, "its code was used again")
             self._end(code.login, code.account, now)
-            raise _invalid("the code was used before, so its login was ended")
+            raise _invalid_grant("the code was used before, so its login was ended")
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
-            raise _invalid("the redirect URL or the PKCE verifier does not match the code")
+            raise _invalid_grant("the redirect URL or the PKCE verifier does not match the code")
         if command.login in self.logins or command.login in self.revoked:
-            raise _invalid("the new login has the same ID as an earlier one")  # IDs are random.
+            raise _invalid_grant(
+                "the new login has the same ID as an earlier one"
+            )  # IDs are random.
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
-        self._expect_active(code.account, code.client)
+        self._require_active(code.account, code.client)
         if len(self.logins) >= limits.LOGINS_MAX:
-            del self.logins[self._dispensable_login()]
+            del self.logins[self._login_to_evict()]
         login = StoredLogin(
             command.login,
             code.client,
@@ -277,7 +279,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         self.logins[login.id] = login
         return LoginGranted(login)
 
-    def _dispensable_login(self) -> str:
+    def _login_to_evict(self) -> str:
         """Choose the login to evict when the table is full. This scans all logins."""
         counts = Counter(login.account for login in self.logins.values())
         ((account, count),) = counts.most_common(1)
@@ -289,13 +291,15 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def _refresh(self, command: RefreshLogin, now: int) -> AuthResult:
         login = self.logins.get(command.login)
         if login is None or login.client != command.client:
-            raise _invalid("the refresh token is unknown, expired, or belongs to another client")
+            raise _invalid_grant(
+                "the refresh token is unknown, expired, or belongs to another client"
+            )
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
             self._end(login.id, login.account, now)
             self._log(command, "end login", login.account, "an old refresh token was used again")
-            raise _invalid("the refresh token was used before, so its login was ended")
-        self._expect_active(login.account, login.client)
+            raise _invalid_grant("the refresh token was used before, so its login was ended")
+        self._require_active(login.account, login.client)
         del self.logins[login.id]
         ends = now + LOGIN_TTL * SECOND
         login = msgspec.structs.replace(
@@ -303,16 +307,16 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             refresh=command.next,
             ends=ends,
             previous=command.refresh,
-            previous_ends=0 if is_retry else now + REPETITION * SECOND,
+            previous_ends=0 if is_retry else now + RETRY_WINDOW * SECOND,
         )
         self.logins[login.id] = login
         return LoginGranted(login)
 
-    def _expect_active(self, *names: str) -> None:
+    def _require_active(self, *names: str) -> None:
         for name in names:
             account = self.accounts.get(name)
             if account is None or account.is_disabled:
-                raise _invalid(f"the account {name!r} is disabled or deleted")
+                raise _invalid_grant(f"the account {name!r} is disabled or deleted")
 
     def _end(self, id: str, name: str, now: int) -> None:
         """Revoke an access token, or a login with all of its tokens.
@@ -338,7 +342,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
 
     # Expiry, limits and auditing.
 
-    def _forget(self, now: int) -> None:
+    def _expire(self, now: int) -> None:
         """Remove expired entries. All four tables are ordered by expiry."""
         while self.codes and next(iter(self.codes.values())).ends <= now:
             del self.codes[next(iter(self.codes))]
@@ -352,7 +356,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 break
             del self.keys[oldest.id]
 
-    def _expect_room(self, what: str, count: int, most: int) -> None:
+    def _check_capacity(self, what: str, count: int, most: int) -> None:
         if count >= most:
             raise LimitError(f"there are already {most} {what}; remove some first", reason="count")
 
@@ -400,12 +404,12 @@ def _unnumbered(rule: Rule) -> Rule:
     return msgspec.structs.replace(rule, number=0)
 
 
-def _invalid(why: str) -> UnauthorizedError:
+def _invalid_grant(reason: str) -> UnauthorizedError:
     """Build an OAuth `invalid_grant` error."""
-    return UnauthorizedError(f"{why}; log in again", reason="invalid_grant")
+    return UnauthorizedError(f"{reason}; log in again", reason="invalid_grant")
 
 
-def _differences(old: StoredAccount, new: StoredAccount) -> str:
+def _describe_changes(old: StoredAccount, new: StoredAccount) -> str:
     """Summarize the changes to an account for the audit trail, without revealing secrets."""
     found = []
     if old.secret != new.secret:

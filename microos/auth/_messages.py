@@ -56,7 +56,7 @@ class SigningKey(msgspec.Struct, frozen=True, array_like=True):
 
     id: Name
     public: Digest
-    sealed: Annotated[bytes, msgspec.Meta(max_length=256)]
+    encrypted_key: Annotated[bytes, msgspec.Meta(max_length=256)]
     """The private key, encrypted with the cluster secret."""
     created: Number = 0
     """The Unix time in milliseconds, according to the node that created it."""

@@ -20,7 +20,7 @@ from microos.settings import AuthSettings
 RENEW_AFTER = 0.8
 """The fraction of its TTL after which the token is renewed."""
 
-RETRY = 5.0
+RETRY_DELAY = 5.0
 """Seconds to wait after a failed renewal."""
 
 REPLACEMENT_WAIT = 2.0
@@ -59,21 +59,21 @@ class ServiceToken:
         """Set after the first attempt to get the token."""
         self._must_renew = trio.Event()
         """Set when the token must be replaced early."""
-        self._fault = "the node has just started"
+        self._last_error = "the node has just started"
         """Why the last renewal failed."""
 
     async def run(self) -> None:
         """Renew the token until the node stops."""
         while True:
-            delay, self._must_renew = RETRY, trio.Event()
+            delay, self._must_renew = RETRY_DELAY, trio.Event()
             try:
                 own = self._access.own = await self._issue()
                 self._is_valid.set()
                 delay = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
-                self._fault = str(error)
+                self._last_error = str(error)
                 self._kernel.telemetry.note(
-                    "auth", ServiceTokenUnavailable(self._settings.client_id, self._fault)
+                    "auth", ServiceTokenUnavailable(self._settings.client_id, self._last_error)
                 )
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + delay):
@@ -113,7 +113,7 @@ class ServiceToken:
                 await self._is_valid.wait()
             return self._access.own.token
         raise UnavailableError(
-            f"the service account {self._settings.client_id!r} has no token: {self._fault}"
+            f"the service account {self._settings.client_id!r} has no token: {self._last_error}"
         )
 
     async def renewed(self, rejected: str, deadline: float) -> str:

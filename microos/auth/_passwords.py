@@ -17,17 +17,17 @@ MEMORY = 19 * 1024
 
 ROUNDS = 2
 
-UNKNOWN = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
+DUMMY_HASH = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
 """A dummy hash to check for unknown accounts, so that rejecting them takes just as long."""
 
 
-RECOVERY = b"\xc1microos recover 1 "
+RECOVERY_PREFIX = b"\xc1microos recover 1 "
 """The domain separator for recovery proofs. No other encrypted value can start with it, because
 MessagePack never uses the byte 0xC1.
 """
 
 
-def hashed(secret: str, entropy: Callable[[int], bytes]) -> str:
+def hash_secret(secret: str, entropy: Callable[[int], bytes]) -> str:
     """Hash a secret with a fresh salt, and return the result as a PHC string."""
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
@@ -35,30 +35,30 @@ def hashed(secret: str, entropy: Callable[[int], bytes]) -> str:
     return kdf.derive_phc_encoded(secret.encode())
 
 
-def fits(secret: str, hash: str) -> bool:
+def verify_secret(secret: str, hash: str) -> bool:
     """Return whether a secret matches a hash. An empty hash matches nothing, but takes as long."""
     from cryptography.exceptions import InvalidKey
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
     try:
-        Argon2id.verify_phc_encoded(secret.encode(), hash or UNKNOWN)
+        Argon2id.verify_phc_encoded(secret.encode(), hash or DUMMY_HASH)
     except InvalidKey:
         return False
     return bool(hash)
 
 
-def proof_of(keyring: Keyring, name: str, nonce: bytes) -> bytes:
+def create_recovery_proof(keyring: Keyring, name: str, nonce: bytes) -> bytes:
     """Return proof of knowledge of the cluster secret, for recovering one account.
 
     Args:
         nonce: 12 random bytes.
     """
-    return keyring.encrypt_value(RECOVERY + name.lower().encode(), nonce)
+    return keyring.encrypt_value(RECOVERY_PREFIX + name.lower().encode(), nonce)
 
 
-def proves(keyring: Keyring, name: str, proof: bytes) -> bool:
+def verify_recovery_proof(keyring: Keyring, name: str, proof: bytes) -> bool:
     """Return whether a recovery proof is valid for this account."""
     try:
-        return keyring.decrypt_value(proof) == RECOVERY + name.lower().encode()
+        return keyring.decrypt_value(proof) == RECOVERY_PREFIX + name.lower().encode()
     except DecryptionError:
         return False

@@ -6,7 +6,7 @@ import msgspec
 
 from microos._base.handle import Handle, any_thread
 from microos._security.access import ANY_ACCOUNT, Authorizer, Decision, Mode, Rule, check_resource
-from microos.auth._accounts import Accounts, can_administrate
+from microos.auth._accounts import Accounts, is_administrator
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
 from microos.auth._messages import AddRule, AuthCommandApplied, RemoveRule, SetPolicyMode
@@ -128,7 +128,7 @@ class AccessPolicy(Handle):
         if mode == "enforce":
             self._issuer.keyring()  # Without a cluster secret, no account could get a token.
         if mode == "enforce" and not any(
-            map(can_administrate, self._log.machine.accounts.values())
+            map(is_administrator, self._log.machine.accounts.values())
         ):
             raise RejectedError(
                 "no account has the scope 'admin', so nobody could change the policy afterward; "

@@ -25,19 +25,19 @@ from microos.errors import OverloadedError, UnauthorizedError
 HASHES_MAX = 2
 """The number of hashes computed concurrently. Each occupies a core and 19 MiB."""
 
-WRONG_MAX = 10
+FAILURE_BURST = 10
 """The number of failed attempts per account that a client may make in a burst."""
 
-WRONG_PAUSE = 10.0
+FAILURE_INTERVAL = 10.0
 """After the burst, a client gets one more attempt each time this many seconds pass."""
 
-WRONG_KEPT = 10_000
+FAILURES_TRACKED = 10_000
 """The number of (account, client) pairs whose failures are tracked."""
 
 T = TypeVar("T")
 
 
-class WrongSecret(msgspec.Struct, frozen=True):
+class AuthenticationFailed(msgspec.Struct, frozen=True):
     """A login or token request used the wrong password or client secret."""
 
     _logged_as = ("warning", "wrong_secret")
@@ -59,26 +59,26 @@ class SecretChecker:
     async def hashed(self, secret: str) -> str:
         """Return the hash of a new secret."""
         async with self._hashes:
-            return await self._work(passwords.hashed, secret, self._kernel.runtime.entropy)
+            return await self._work(passwords.hash_secret, secret, self._kernel.runtime.entropy)
 
     async def authenticate(self, name: str, secret: str, address: str | None) -> StoredAccount:
         """Return the account if the secret is correct. See `Accounts.authenticate`."""
         account = self._log.machine.accounts.get(name.lower())
-        fits = await self._fits(name, secret, account, address)
-        if not fits:
+        matches = await self._verify(name, secret, account, address)
+        if not matches:
             await self._log.catch_up()
-        present = self._log.machine.accounts.get(name.lower())
-        if present is not None and present is not account:  # It changed in the meantime.
-            account = present
-            fits = await self._fits(name, secret, account, address)
-        if account is None or not fits or account.is_disabled:
+        current = self._log.machine.accounts.get(name.lower())
+        if current is not None and current is not account:  # It changed in the meantime.
+            account = current
+            matches = await self._verify(name, secret, account, address)
+        if account is None or not matches or account.is_disabled:
             self._kernel.telemetry.note(
-                "auth", WrongSecret("" if account is None else account.name)
+                "auth", AuthenticationFailed("" if account is None else account.name)
             )
             raise UnauthorizedError("the name or the secret is wrong", reason="invalid_client")
         return account
 
-    async def _fits(
+    async def _verify(
         self, name: str, secret: str, account: StoredAccount | None, address: str | None
     ) -> bool:
         """Return whether a secret is correct, taking the same time if the account doesn't exist."""
@@ -87,10 +87,10 @@ class SecretChecker:
             if address is not None:
                 self._guesses.check(name, address, self._clock.now())
             hash = "" if account is None else account.secret
-            fits = await self._work(passwords.fits, secret, hash)
-            if not (fits or address is None):
-                self._guesses.was_wrong(name, address, self._clock.now())
-            return fits
+            matches = await self._work(passwords.verify_secret, secret, hash)
+            if not (matches or address is None):
+                self._guesses.record_failure(name, address, self._clock.now())
+            return matches
 
     async def _work(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""
@@ -109,7 +109,9 @@ class GuessLimiter:
 
     def check(self, name: str, address: str, now: float) -> None:
         """Raise `OverloadedError` if a client has made too many failed attempts on an account."""
-        wait = self._due.get(_key(name, address), 0.0) - now - (WRONG_MAX - 1) * WRONG_PAUSE
+        wait = (
+            self._due.get(_key(name, address), 0.0) - now - (FAILURE_BURST - 1) * FAILURE_INTERVAL
+        )
         if wait > 0.0:
             raise OverloadedError(
                 f"too many failed attempts for {name!r}; try again in {ceil(wait)} s",
@@ -117,10 +119,10 @@ class GuessLimiter:
                 retry_after=wait,
             )
 
-    def was_wrong(self, name: str, address: str, now: float) -> None:
+    def record_failure(self, name: str, address: str, now: float) -> None:
         key = _key(name, address)
-        self._due[key] = max(self._due.pop(key, 0.0), now) + WRONG_PAUSE
-        if len(self._due) > WRONG_KEPT:
+        self._due[key] = max(self._due.pop(key, 0.0), now) + FAILURE_INTERVAL
+        if len(self._due) > FAILURES_TRACKED:
             del self._due[next(iter(self._due))]
 
 

@@ -36,7 +36,7 @@ ALGORITHM = "Ed25519"
 TYPE = "at+jwt"
 
 
-class _Claims(msgspec.Struct, frozen=True):
+class _TokenClaims(msgspec.Struct, frozen=True):
     """The claims of a valid token."""
 
     iss: str
@@ -106,7 +106,7 @@ def key_set(machine: AuthMachine) -> dict[str, Any]:
     }
 
 
-class Tokens:
+class TokenCodec:
     """Signs and verifies tokens, and caches the results of verification.
 
     Args:
@@ -126,7 +126,7 @@ class Tokens:
         self._issuer = issuer
         self._services = services
         self._wall = wall
-        self._signed: dict[str, _Claims] = {}
+        self._signed: dict[str, _TokenClaims] = {}
         """The claims of tokens with a verified signature, oldest first."""
         self._known: dict[str, Identity] = {}
         """The identities of those tokens that are also currently valid."""
@@ -160,7 +160,7 @@ class Tokens:
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, or by default the cluster's name."""
         if self._private[0] != key.id:
-            jwk = _jwk(key.public, keyring.decrypt_value(key.sealed))
+            jwk = _jwk(key.public, keyring.decrypt_value(key.encrypted_key))
             self._private = (key.id, jose().jwk.OKPKey.import_key(jwk))
         now, cluster = int(self._wall()), self._issuer()
         claims: dict[str, Any] = {
@@ -211,7 +211,7 @@ class Tokens:
             return identity
         claims = self._signed.get(token)
         if claims is None:
-            claims = self._checked(token)
+            claims = self._verify_signature(token)
             if len(self._signed) >= limits.DECISIONS_MAX:
                 oldest = next(iter(self._signed))
                 del self._signed[oldest]
@@ -220,23 +220,25 @@ class Tokens:
         identity = self._known[token] = self._identity(claims, token)
         return identity
 
-    def _checked(self, token: str) -> _Claims:
+    def _verify_signature(self, token: str) -> _TokenClaims:
         """Verify a token's signature and return its claims."""
         if len(token) > limits.TOKEN_BYTES:
-            raise _void(f"it is longer than {limits.TOKEN_BYTES} bytes")
+            raise _invalid_token(f"it is longer than {limits.TOKEN_BYTES} bytes")
         joserfc = jose()
         try:
             decoded = joserfc.jwt.decode(token, self._key, algorithms=[ALGORITHM])
         except UnauthorizedError:
             raise
         except (joserfc.errors.JoseError, ValueError, TypeError) as error:
-            raise _void("it was not signed by this cluster, or has been tampered with") from error
+            raise _invalid_token(
+                "it was not signed by this cluster, or has been tampered with"
+            ) from error
         if decoded.header.get("typ") != TYPE:
-            raise _void("it is not an access token")
+            raise _invalid_token("it is not an access token")
         try:
-            return msgspec.convert(decoded.claims, _Claims)
+            return msgspec.convert(decoded.claims, _TokenClaims)
         except DECODE_ERRORS as error:
-            raise _void(f"its claims are malformed: {error}") from error
+            raise _invalid_token(f"its claims are malformed: {error}") from error
 
     def _key(self, found: Any) -> Any:
         """Look up the key by `kid`, the only choice that the untrusted header gets to make."""
@@ -251,26 +253,28 @@ class Tokens:
             self._public[id] = jose().jwk.OKPKey.import_key(_jwk(key.public))
         return self._public[id]
 
-    def _identity(self, claims: _Claims, token: str) -> Identity:
+    def _identity(self, claims: _TokenClaims, token: str) -> Identity:
         machine, now, issuer = self._machine, self._wall(), self._issuer()
         if (origin := claims.cluster or claims.iss) != issuer:
-            raise _void(f"it was issued by {origin!r}, but this cluster is {issuer!r}")
+            raise _invalid_token(f"it was issued by {origin!r}, but this cluster is {issuer!r}")
         if claims.exp + LEEWAY <= now:
-            raise _void("it has expired")
+            raise _invalid_token("it has expired")
         if max(claims.iat, claims.nbf) - LEEWAY > now:
-            raise _void("it is not valid yet; check the machines for clock skew")
+            raise _invalid_token("it is not valid yet; check the machines for clock skew")
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
         if issuer not in audience and not audience & frozenset(self._services):
-            raise _void(f"it is for {', '.join(sorted(audience))} only")
+            raise _invalid_token(f"it is for {', '.join(sorted(audience))} only")
         for name in dict.fromkeys([claims.sub, claims.client_id]):
             account = machine.accounts.get(name)
             # A token may be newer than this node's replica of the accounts.
             if claims.rev < (machine.revision if account is None else account.valid_from):
-                raise _void(f"the account {name!r} was changed or deleted after it was issued")
+                raise _invalid_token(
+                    f"the account {name!r} was changed or deleted after it was issued"
+                )
             if account is not None and account.is_disabled:
-                raise _void(f"the account {name!r} is disabled")
+                raise _invalid_token(f"the account {name!r} is disabled")
         if claims.jti in machine.revoked or claims.sid in machine.revoked:
-            raise _void("it was revoked")
+            raise _invalid_token("it was revoked")
         subject = machine.accounts.get(claims.sub)
         return Identity(
             claims.sub,
@@ -300,5 +304,5 @@ def challenge_of(verifier: str) -> str:
     return base64url(digest(verifier))
 
 
-def _void(why: str) -> UnauthorizedError:
-    return UnauthorizedError(f"the token is not valid: {why}", reason="unauthenticated")
+def _invalid_token(reason: str) -> UnauthorizedError:
+    return UnauthorizedError(f"the token is not valid: {reason}", reason="unauthenticated")

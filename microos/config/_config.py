@@ -268,7 +268,7 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         require_seconds("timeout", timeout)
-        return await in_node(self._values.check(name, _encoded(name, value), timeout))
+        return await in_node(self._values.check(name, _encode_value(name, value), timeout))
 
     async def _check_write(
         self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
@@ -278,7 +278,7 @@ class Config(Handle):
         Errors that the document already has in unrelated fields are left out, so that they don't
         block other changes. This raises the errors of `set` that the local replica can predict.
         """
-        data = _encoded(path, value)
+        data = _encode_value(path, value)
         command = self._cluster.build_command(path, data, DEFAULT, if_version, "", secret)
         current = self._cluster.machine.get(DEFAULT, command.name)
         proposed = self._cluster.machine.preview(command)
@@ -286,7 +286,7 @@ class Config(Handle):
         errors = await self._values.check(command.name, proposed, timeout / 2)
         if not errors:
             return ()
-        document = current.document if current else _encoded(path, {})
+        document = current.document if current else _encode_value(path, {})
         existing = await self._values.check(command.name, document, timeout / 2)
         changed = [command.name.partition("@")[0], *path.split(".")[1:]]
 
@@ -339,7 +339,7 @@ class Config(Handle):
             >>> await node.config.set("orders.limit", 500, reason="Black Friday")
             2
         """
-        data = _encoded(path, value)
+        data = _encode_value(path, value)
         return await in_node(
             self._cluster.write(
                 path, data, namespace, timeout, if_version=if_version, reason=reason, secret=secret
@@ -491,7 +491,7 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         parse_path(path)
-        in_node_now(partial(self._resolver.override, path, _encoded(path, value)))
+        in_node_now(partial(self._resolver.override, path, _encode_value(path, value)))
 
     def clear_override(self, path: str) -> None:
         """Remove an override, if there is one.
@@ -517,5 +517,5 @@ class Config(Handle):
         )
 
 
-def _encoded(path: str, value: Any) -> bytes:
+def _encode_value(path: str, value: Any) -> bytes:
     return UNTYPED.encode(value, f"config {path!r}", "document")

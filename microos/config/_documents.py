@@ -31,13 +31,13 @@ from microos.config._paths import DEFAULT, parse_path
 from microos.config._secrets import (
     Secrets,
     contains_mask,
-    is_sealed,
-    keeps_secrets,
+    encrypt_secret,
+    is_encrypted,
     may_contain_secrets,
-    opener,
+    preserves_secrets,
+    reencrypt_secrets,
     resolve,
-    seal,
-    sealed_again,
+    secret_reader,
 )
 from microos.errors import ConflictError, RejectedError
 
@@ -92,7 +92,7 @@ class ClusterDocuments:
             value = merge(value, msgspec.msgpack.decode(document))
         fields = path.split(".")[1:]
         if has_secrets:
-            return resolve(value, fields, opener(secrets, self._kernel.keyring, path))
+            return resolve(value, fields, secret_reader(secrets, self._kernel.keyring, path))
         for field in fields:
             value = value.get(field) if isinstance(value, dict) else None
         return value
@@ -180,8 +180,10 @@ class ClusterDocuments:
         def stored(path: str) -> Any:
             return self.plain_at(path, [item.document], "encrypted")
 
-        is_part = bool(fields) and is_sealed(stored(path.rpartition(".")[0]))
-        if is_part or not (is_secret or keeps_secrets(stored(path), msgspec.msgpack.decode(data))):
+        is_part = bool(fields) and is_encrypted(stored(path.rpartition(".")[0]))
+        if is_part or not (
+            is_secret or preserves_secrets(stored(path), msgspec.msgpack.decode(data))
+        ):
             raise RejectedError(
                 f"the new value of config {path!r} would replace a secret, or part of one, with "
                 "plaintext; change only the other fields, set the whole secret with secret=True "
@@ -195,7 +197,7 @@ class ClusterDocuments:
                 f"config {path!r} cannot be encrypted, because the cluster has no secret; "
                 "start its nodes with one from `microos keygen`"
             )
-        return seal(data, keyring, self._kernel.runtime.entropy(12))
+        return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12))
 
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
@@ -205,7 +207,7 @@ class ClusterDocuments:
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
-            new = sealed_again(old, keyring, entropy)
+            new = reencrypt_secrets(old, keyring, entropy)
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
                 about = item.version, self._author(), stamp, "re-encrypt with the new secret"

@@ -18,7 +18,7 @@ from microos._base import limits
 from microos._base.codec import encode_in_order
 from microos._values.tags import UNSET, is_tag, mark_as_set
 from microos.config._machine import is_plain
-from microos.config._secrets import is_sealed
+from microos.config._secrets import is_encrypted
 
 Layer = Literal["file", "url", "cluster", "environment", "override"]
 """The kinds of configuration source, from lowest to highest precedence."""
@@ -53,14 +53,14 @@ class ConfigSource(msgspec.Struct, frozen=True):
     """The source's value at the requested path."""
 
 
-class Reader(Protocol):
+class SourceReader(Protocol):
     """Reads one source. `read` runs in a worker thread."""
 
     def read(self) -> dict[str, bytes]:
         """Return all documents, as the same object if nothing has changed. May raise anything."""
 
 
-class Source:
+class LocalSource:
     """The documents from one local source."""
 
     def __init__(self, layer: Layer, name: str = "") -> None:
@@ -108,10 +108,10 @@ def merge(lower: Any, upper: Any) -> Any:
 
 def is_map(plain: Any) -> bool:
     """Return whether plain data is a real map, rather than an encrypted or tagged value."""
-    return isinstance(plain, dict) and not is_sealed(plain) and not is_tag(plain)
+    return isinstance(plain, dict) and not is_encrypted(plain) and not is_tag(plain)
 
 
-def with_changes(stored: Any, before: Any, after: Any) -> Any:
+def apply_changes(stored: Any, before: Any, after: Any) -> Any:
     """Apply to `stored` only the fields in which `after` differs from `before`.
 
     `before` is `stored` after a round trip through a declared type. Fields that the type lacks,
@@ -125,12 +125,12 @@ def with_changes(stored: Any, before: Any, after: Any) -> Any:
     for key, value in after.items():
         is_assigned = key in before.get(UNSET, ()) and key not in after.get(UNSET, ())
         if key != UNSET and (is_assigned or key not in before or repr(before[key]) != repr(value)):
-            changed[key] = with_changes(changed.get(key), before.get(key), value)
+            changed[key] = apply_changes(changed.get(key), before.get(key), value)
             mark_as_set(changed, key)
     return changed
 
 
-def documents_of(found: Any) -> dict[str, bytes]:
+def encode_documents(found: Any) -> dict[str, bytes]:
     """Validate and encode a map of documents.
 
     Raises:
@@ -159,7 +159,7 @@ def documents_of(found: Any) -> dict[str, bytes]:
     return documents
 
 
-def nested(values: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def nest_by_path(values: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Build documents from (path, value) pairs. Later pairs override earlier ones."""
     root: dict[str, Any] = {}
     for path, value in values:

@@ -84,14 +84,14 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         """Apply a command, in time proportional to the size of the document."""
         _validate(command)
         key = (command.namespace, command.name)
-        present = self.get(*key)
-        before = self._known(key)
+        current = self.get(*key)
+        before = self._latest(key)
         version, revision = before.version, before.revision
-        _expect(command, present, version)
-        document = _wanted(command, present)
-        if isinstance(command, DeleteDocument) and document == (present and present.document):
+        _check_version(command, current, version)
+        document = _document_after(command, current)
+        if isinstance(command, DeleteDocument) and document == (current and current.document):
             return DocumentWritten(version, revision)  # Nothing to delete.
-        self._expect_room(key, present, document)
+        self._check_capacity(key, current, document)
         version = Version(version + 1)
         revision = Revision(pack_position(stamp.epoch, stamp.index))
         author, hlc, reason = command.author, command.hlc, command.reason
@@ -112,9 +112,9 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
 
     def _forget(self, key: _Key) -> None:
         self._deleted.pop(key, None)
-        present = self._documents.pop(key, None)
-        if present is not None:
-            self._bytes -= len(present.document)
+        current = self._documents.pop(key, None)
+        if current is not None:
+            self._bytes -= len(current.document)
 
     def _store(self, item: StoredDocument) -> None:
         key = item.key
@@ -153,8 +153,8 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         if not self._earlier_of[key]:
             del self._earlier_of[key]
 
-    def _expect_room(
-        self, key: _Key, present: StoredDocument | None, document: bytes | None
+    def _check_capacity(
+        self, key: _Key, current: StoredDocument | None, document: bytes | None
     ) -> None:
         """Reject growth beyond the limits. Deleting and shrinking are always allowed."""
         if document is None:
@@ -164,13 +164,13 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
                 f"config document {key[1]!r} would be {len(document)} bytes, which exceeds the "
                 f"limit of {limits.DOCUMENT_MAX}; split it"
             )
-        if present is None and len(self._documents) >= limits.DOCUMENTS_MAX:
+        if current is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
                 f"config document {key[1]!r} cannot be created: there are already "
                 f"{limits.DOCUMENTS_MAX}; delete some first",
                 reason="count",
             )
-        grown = len(document) - (0 if present is None else len(present.document))
+        grown = len(document) - (0 if current is None else len(current.document))
         if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
             raise LimitError(
                 f"config document {key[1]!r} cannot grow: all documents are limited to a total of "
@@ -193,18 +193,18 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         """Return the document that `command` would produce, without applying it."""
         _validate(command)
         current = self.get(command.namespace, command.name)
-        _expect(command, current, self.version_of(command.namespace, command.name))
-        return _wanted(command, current)
+        _check_version(command, current, self.version_of(command.namespace, command.name))
+        return _document_after(command, current)
 
     def version_of(self, namespace: str, name: str) -> Version:
         """Return how often a document has changed, including deletes, or 0 if it never existed."""
-        return self._known((namespace, name)).version
+        return self._latest((namespace, name)).version
 
     def history(self, namespace: str, name: str) -> tuple[StoredDocument, ...]:
         """Return a document's retained versions, oldest first."""
         key = (namespace, name)
         earlier = (self._earlier[revision] for revision in self._earlier_of.get(key, ()))
-        known = self._known(key)
+        known = self._latest(key)
         return (*earlier, known) if known.version else tuple(earlier)
 
     def names(self, namespace: str) -> tuple[str, ...]:
@@ -215,7 +215,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         """Return all documents."""
         return tuple(self._documents.values())
 
-    def _known(self, key: _Key) -> StoredDocument:
+    def _latest(self, key: _Key) -> StoredDocument:
         """Return a document's latest version, which may be a tombstone or version 0."""
         return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
 
@@ -273,19 +273,21 @@ def _validate(command: ConfigCommand) -> None:
         )
 
 
-def _expect(command: ConfigCommand, present: StoredDocument | None, version: Version) -> None:
+def _check_version(
+    command: ConfigCommand, current: StoredDocument | None, version: Version
+) -> None:
     """Raise `ConflictError` if the command expects a different version."""
     expected = command.if_version
-    if expected is None or expected == version or (expected == 0 and present is None):
+    if expected is None or expected == version or (expected == 0 and current is None):
         return
-    state = "" if present is not None or not version else " (deleted)"
+    state = "" if current is not None or not version else " (deleted)"
     raise ConflictError(
         f"config document {command.name!r} is at version {version}{state}, not {expected}; "
         "read it again and retry"
     )
 
 
-def _wanted(command: ConfigCommand, present: StoredDocument | None) -> bytes | None:
+def _document_after(command: ConfigCommand, current: StoredDocument | None) -> bytes | None:
     """Return the canonical document that results from a command, or None if it is deleted."""
     match command:
         case PutDocument():
@@ -293,21 +295,21 @@ def _wanted(command: ConfigCommand, present: StoredDocument | None) -> bytes | N
         case DeleteDocument(path=()):
             return None
         case DeleteDocument():
-            return None if present is None else _without(present.document, command.path)
+            return None if current is None else _delete_field(current.document, command.path)
         case PatchDocument():
-            return _with(present, (command.name, *command.path), _value(command.value))
+            return _set_field(current, (command.name, *command.path), _decode_plain(command.value))
 
 
-def _with(present: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:
+def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:
     """Return a document with one field set. `path` starts with the document's name."""
-    root = None if present is None else _decode_value(present.document)
+    root = None if current is None else _decode_value(current.document)
     root = {} if root is None else root
     parent = root
     for depth, field in enumerate(path[1:], 1):
         if not isinstance(parent, dict) or is_tag(parent):
             upper = ".".join(path[:depth])
             raise RejectedError(
-                f"config {upper!r} is {_kind(parent)}, so {'.'.join(path)!r} cannot be set; "
+                f"config {upper!r} is {_describe_type(parent)}, so {'.'.join(path)!r} cannot be set; "
                 f"set {upper!r} to a map first"
             )
         mark_as_set(parent, field)
@@ -319,7 +321,7 @@ def _with(present: StoredDocument | None, path: tuple[str, ...], value: Any) -> 
     return _canonical(encode_in_order(root))
 
 
-def _kind(value: object) -> str:
+def _describe_type(value: object) -> str:
     """Describe the type of a non-map value, for error messages."""
     match value:
         case bool():
@@ -336,7 +338,7 @@ def _kind(value: object) -> str:
             return "a list"
 
 
-def _without(document: bytes, path: tuple[str, ...]) -> bytes:
+def _delete_field(document: bytes, path: tuple[str, ...]) -> bytes:
     root = parent = _decode_value(document)
     for field in path[:-1]:
         parent = parent.get(field) if isinstance(parent, dict) else None
@@ -346,10 +348,10 @@ def _without(document: bytes, path: tuple[str, ...]) -> bytes:
 
 
 def _canonical(data: bytes) -> bytes:
-    return encode_in_order(_value(data))
+    return encode_in_order(_decode_plain(data))
 
 
-def _value(data: bytes) -> Any:
+def _decode_plain(data: bytes) -> Any:
     """Decode and validate a plain value.
 
     All failures use the same message, because replicas with different library versions may detect

@@ -21,10 +21,10 @@ from microos._values import UNTYPED, Codec
 from microos.config._documents import ClusterDocuments
 from microos.config._layers import (
     ConfigSource,
-    Reader,
-    Source,
-    documents_of,
-    nested,
+    LocalSource,
+    SourceReader,
+    encode_documents,
+    nest_by_path,
 )
 from microos.config._messages import DocumentChanged
 from microos.config._paths import DEFAULT, parse_path
@@ -75,9 +75,9 @@ class ConfigResolver:
         self._watches = WatchRegistry()
         self._access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
-        self._below: list[Source] = []
+        self._below: list[LocalSource] = []
         """The layers below the cluster's, lowest first."""
-        self._above: list[Source] = []
+        self._above: list[LocalSource] = []
         self._overrides: dict[str, bytes] = {}
         """Encoded values by path."""
         settings = kernel.settings.config
@@ -86,16 +86,16 @@ class ConfigResolver:
         if settings.values:
             self._above.append(self.environment())
 
-    def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> Source:
+    def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> LocalSource:
         """Return the environment's layer, with the values at `path` parsed by their type."""
         assignments = self._kernel.settings.config.values or ()
         values = parse_assignments(assignments, path.split("."), codec.shape)
-        source = Source("environment")
-        source.replace(documents_of(nested(values)), self._clock.now())
+        source = LocalSource("environment")
+        source.replace(encode_documents(nest_by_path(values)), self._clock.now())
         return source
 
     def documents_of(
-        self, path: str, namespace: str, environment: Source | None = None
+        self, path: str, namespace: str, environment: LocalSource | None = None
     ) -> list[bytes]:
         """Return the encoded document from each layer that has it, lowest layer first.
 
@@ -107,18 +107,24 @@ class ConfigResolver:
             self.cluster.require("config.read", namespace, name)
         documents = self._in_cluster(namespace, name)
         if namespace == DEFAULT and (self._below or self._above):
-            return [*_in(self._below, name), *documents, *self._in_above(name, environment)]
+            return [
+                *_documents_named(self._below, name),
+                *documents,
+                *self._in_above(name, environment),
+            ]
         return documents
 
-    def documents_with(self, name: str, document: bytes, environment: Source) -> list[bytes] | None:
-        """Like `documents_of`, but as if the cluster's document `name` were `document`.
+    def documents_with(
+        self, name: str, document: bytes, environment: LocalSource
+    ) -> list[bytes] | None:
+        """Like `encode_documents`, but as if the cluster's document `name` were `document`.
 
         Return None if that document only applies to other nodes.
         """
         base, at, scope = name.partition("@")
         if at + scope not in self._suffixes:
             return None
-        documents = _in(self._below, base)
+        documents = _documents_named(self._below, base)
         for suffix in self._suffixes:
             if suffix == at + scope:
                 documents.append(document)
@@ -147,16 +153,16 @@ class ConfigResolver:
             "" if has_leader else self._kernel.readiness.reason(),
         )
         return [
-            *((source.describe(now), _in([source], name)) for source in self._below),
+            *((source.describe(now), _documents_named([source], name)) for source in self._below),
             (cluster, self._in_cluster(DEFAULT, name)),
-            *((source.describe(now), _in([source], name)) for source in self._above),
+            *((source.describe(now), _documents_named([source], name)) for source in self._above),
         ]
 
-    def _in_above(self, name: str, environment: Source | None) -> list[bytes]:
+    def _in_above(self, name: str, environment: LocalSource | None) -> list[bytes]:
         sources = (
             environment if environment and s.layer == "environment" else s for s in self._above
         )
-        return _in(sources, name)
+        return _documents_named(sources, name)
 
     def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
         """Return the cluster's document, followed by the scoped ones that amend it on this node."""
@@ -186,12 +192,12 @@ class ConfigResolver:
     def _replace_overrides(self, overrides: dict[str, bytes]) -> None:
         values = ((path, msgspec.msgpack.decode(data)) for path, data in overrides.items())
         try:
-            documents = documents_of(nested(values))
+            documents = encode_documents(nest_by_path(values))
         except ValueError as error:
             raise LimitError(f"config cannot be overridden: {error}") from error
         self._overrides = overrides
         above = [source for source in self._above if source.layer != "override"]
-        source = next((s for s in self._above if s.layer == "override"), Source("override"))
+        source = next((s for s in self._above if s.layer == "override"), LocalSource("override"))
         # The last layer wins.
         self._above = [*above, source] if documents else above
         self._notify(source.replace(documents, self._clock.now()))
@@ -200,40 +206,40 @@ class ConfigResolver:
 
     def _add_readers(self, settings: ConfigSettings) -> None:
         # Imported lazily, because few nodes have such sources.
-        from microos.config._sources import FileReader, UrlReader, reason_of
+        from microos.config._sources import FileReader, UrlReader, describe_error
 
         for name in settings.files:
-            source, reader = Source("file", name), FileReader(name)
+            source, reader = LocalSource("file", name), FileReader(name)
             self._below.append(source)
             # Read synchronously, so that the values are available as soon as the node is open.
             try:
                 source.replace(reader.read(), self._clock.now())
             except Exception as error:  # No failure here should block the other sources.
-                self._source_failed(source, reason_of(error))
-            self._kernel.tasks.on_start(partial(self._follow, source, reader, FILE_INTERVAL))
+                self._source_failed(source, describe_error(error))
+            self._kernel.tasks.on_start(partial(self._poll, source, reader, FILE_INTERVAL))
         if settings.url:
-            source = Source("url", settings.url)
+            source = LocalSource("url", settings.url)
             self._below.append(source)
             url = UrlReader(settings.url)
-            self._kernel.tasks.on_start(partial(self._follow, source, url, settings.url_interval))
+            self._kernel.tasks.on_start(partial(self._poll, source, url, settings.url_interval))
 
-    async def _follow(self, source: Source, reader: Reader, interval: float) -> None:
+    async def _poll(self, source: LocalSource, reader: SourceReader, interval: float) -> None:
         """Poll a source until cancelled."""
-        from microos.config._sources import read, reason_of
+        from microos.config._sources import describe_error, read
 
         limiter = trio.CapacityLimiter(1)
         while True:
             try:
                 documents = await read(reader, limiter)
             except Exception as error:  # After any failure, the last good documents stay in use.
-                self._source_failed(source, reason_of(error))
+                self._source_failed(source, describe_error(error))
             else:
                 if source.error:
                     self._kernel.runtime.observe("config", ConfigSourceRecovered(source.name))
                 self._notify(source.replace(documents, self._clock.now()))
             await self._clock.sleep_until(self._clock.now() + interval)
 
-    def _source_failed(self, source: Source, reason: str) -> None:
+    def _source_failed(self, source: LocalSource, reason: str) -> None:
         if source.error != reason:
             self._kernel.runtime.observe("config", ConfigSourceFailed(source.name, reason))
         source.error = reason
@@ -272,7 +278,7 @@ class ConfigResolver:
         return (QueueStatistics("config.watches", waiting, bound, "latest", 0),)
 
 
-def _in(sources: Iterable[Source], name: str) -> list[bytes]:
+def _documents_named(sources: Iterable[LocalSource], name: str) -> list[bytes]:
     """Return the document `name` of each source that has it."""
     # Read each `documents` only once, because another thread may replace it.
     found = (source.documents.get(name) for source in sources)

@@ -26,34 +26,34 @@ Secrets = Literal["decrypted", "masked", "encrypted"]
 """How secrets are returned: as plaintext, as the placeholder `(secret)`, or as stored."""
 
 
-def is_sealed(value: Any) -> bool:
+def is_encrypted(value: Any) -> bool:
     return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(FIELD), bytes)
 
 
-def seal(data: bytes, keyring: Keyring, nonce: bytes) -> bytes:
+def encrypt_secret(data: bytes, keyring: Keyring, nonce: bytes) -> bytes:
     """Encrypt an encoded value, and return the encoded envelope."""
     return encode({FIELD: keyring.encrypt_value(data, nonce)})
 
 
-def sealed_again(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) -> Any:
+def reencrypt_secrets(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) -> Any:
     """Return a plain value with its secrets re-encrypted under the current cluster secret."""
 
-    def again(secret: Any) -> Any:
-        sealed = secret[FIELD]
-        if keyring.is_current(sealed):
+    def reencrypt(secret: Any) -> Any:
+        ciphertext = secret[FIELD]
+        if keyring.is_current(ciphertext):
             return secret
         try:
-            return {FIELD: keyring.encrypt_value(keyring.decrypt_value(sealed), entropy(12))}
+            return {FIELD: keyring.encrypt_value(keyring.decrypt_value(ciphertext), entropy(12))}
         except DecryptionError:
             return secret  # Its key was retired too early.
 
-    return resolve(value, [], again)
+    return resolve(value, [], reencrypt)
 
 
-def opener(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
+def secret_reader(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
     """Return the function that `resolve` applies to each secret. `path` is for error messages."""
 
-    def opened(value: Any) -> Any:
+    def read_secret(value: Any) -> Any:
         if secrets == "masked":
             return MASK
         if secrets == "encrypted":
@@ -71,7 +71,7 @@ def opener(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[An
                 "have; add the old one to MICROOS_SECRET, or set the value again"
             ) from error
 
-    return opened
+    return read_secret
 
 
 def may_contain_secrets(document: bytes) -> bool:
@@ -84,29 +84,31 @@ def contains_mask(document: bytes) -> bool:
     return _MASKED in document
 
 
-def keeps_secrets(old: Any, new: Any) -> bool:
+def preserves_secrets(old: Any, new: Any) -> bool:
     """Return whether `new` avoids replacing any of the secrets in `old` with plaintext."""
-    if is_sealed(old):
-        return new is None or is_sealed(new)
+    if is_encrypted(old):
+        return new is None or is_encrypted(new)
     if isinstance(old, dict) and isinstance(new, dict):
-        return all(keeps_secrets(value, new.get(key)) for key, value in old.items())
+        return all(preserves_secrets(value, new.get(key)) for key, value in old.items())
     return True
 
 
-def resolve(value: Any, fields: list[str], opened: Callable[[Any], Any]) -> Any:
+def resolve(value: Any, fields: list[str], read_secret: Callable[[Any], Any]) -> Any:
     """Return a field of a document, with the given function applied to each secret in it."""
     for field in fields:
-        if is_sealed(value):
-            value = opened(value)
-            if value == MASK or is_sealed(value):
+        if is_encrypted(value):
+            value = read_secret(value)
+            if value == MASK or is_encrypted(value):
                 return value
         value = value.get(field) if isinstance(value, dict) else None
-    return _each(value, opened)
+    return _map_secrets(value, read_secret)
 
 
-def _each(value: Any, opened: Callable[[Any], Any]) -> Any:
-    if is_sealed(value):
-        return opened(value)
+def _map_secrets(value: Any, read_secret: Callable[[Any], Any]) -> Any:
+    if is_encrypted(value):
+        return read_secret(value)
     if isinstance(value, dict):
-        return {key: _each(inner, opened) for key, inner in value.items()}
-    return [_each(inner, opened) for inner in value] if isinstance(value, list) else value
+        return {key: _map_secrets(inner, read_secret) for key, inner in value.items()}
+    return (
+        [_map_secrets(inner, read_secret) for inner in value] if isinstance(value, list) else value
+    )

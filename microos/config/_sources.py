@@ -17,7 +17,7 @@ import trio
 
 from microos._base import limits
 from microos._base.extras import missing_extra
-from microos.config._layers import Reader, documents_of
+from microos.config._layers import SourceReader, encode_documents
 
 TIMEOUT = 10.0
 """The timeout for reading a source, in seconds."""
@@ -34,7 +34,7 @@ class FileReader:
         self._path = Path(path)
         self._seen: object = None
         self._documents: Documents = {}
-        self._fault = ""
+        self._last_error = ""
 
     def read(self) -> Documents:
         status = self._path.stat()
@@ -42,17 +42,17 @@ class FileReader:
         if seen != self._seen:
             with self._path.open("rb") as file:
                 data = file.read(limits.CONFIG_SOURCE_MAX + 1)
-            self._seen, self._fault = seen, ""
+            self._seen, self._last_error = seen, ""
             try:
                 self._documents = parse(self._path.suffix, data)
             except ValueError as error:
-                self._fault = str(error)
-        if self._fault:  # Don't parse an invalid file again until it changes.
-            raise ValueError(self._fault)
+                self._last_error = str(error)
+        if self._last_error:  # Don't parse an invalid file again until it changes.
+            raise ValueError(self._last_error)
         return self._documents
 
 
-class _Redirects(HTTPRedirectHandler):
+class _LimitedRedirectHandler(HTTPRedirectHandler):
     max_redirections = REDIRECTS_MAX
 
 
@@ -68,7 +68,7 @@ class UrlReader:
         deadline = time.monotonic() + TIMEOUT
         request = Request(self._url, headers=self._validators)
         try:
-            with build_opener(_Redirects).open(request, timeout=TIMEOUT) as response:
+            with build_opener(_LimitedRedirectHandler).open(request, timeout=TIMEOUT) as response:
                 data = b""
                 while chunk := response.read1(64 * limits.KIB):
                     data += chunk
@@ -103,12 +103,12 @@ def parse(suffix: str, data: bytes) -> Documents:
     if not data:  # This is valid TOML, but is more likely a full disk or a partial write.
         raise ValueError("it is empty; add a comment if that is intended")
     try:
-        return documents_of(_decoded(suffix, data))
+        return encode_documents(_decode(suffix, data))
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
 
 
-def _decoded(suffix: str, data: bytes) -> Any:
+def _decode(suffix: str, data: bytes) -> Any:
     if suffix == ".toml":
         import tomllib
 
@@ -128,7 +128,7 @@ def _decoded(suffix: str, data: bytes) -> Any:
         raise ValueError(str(error)) from error
 
 
-async def read(reader: Reader, limiter: trio.CapacityLimiter) -> Documents:
+async def read(reader: SourceReader, limiter: trio.CapacityLimiter) -> Documents:
     """Read a source without blocking the event loop.
 
     This propagates any exception from the reader, and raises `TimeoutError` after `TIMEOUT`.
@@ -141,7 +141,7 @@ async def read(reader: Reader, limiter: trio.CapacityLimiter) -> Documents:
     raise TimeoutError(f"it did not respond within {TIMEOUT:g} s")
 
 
-def reason_of(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe in one line why a source couldn't be read."""
     inner = getattr(error, "reason", None)  # `URLError` wraps the socket error.
     error = inner if isinstance(inner, Exception) else error

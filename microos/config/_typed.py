@@ -18,7 +18,7 @@ import msgspec
 
 from microos._base.codec import DECODE_ERRORS
 from microos._values import Codec, InvalidValueError
-from microos._values.shapes import ANY, Field, Shape, members_of, union_of
+from microos._values.shapes import ANY, RecordField, Shape, members_of, union_of
 
 T = TypeVar("T")
 
@@ -31,13 +31,13 @@ _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|d|h|m|s)")
 _DURATION = re.compile(rf"(?:{_PART.pattern})+")
 
 
-def converted(path: str, plain: Any, codec: Codec[T]) -> T:
+def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
     """Convert plain data to the declared type.
 
     Raises:
         InvalidValueError: If validation fails. The error's path starts with `path`.
     """
-    plain = _with_durations(plain, codec.shape)
+    plain = _convert_durations(plain, codec.shape)
     try:
         return codec.convert(plain, "document")
     except InvalidValueError as error:
@@ -48,33 +48,36 @@ def converted(path: str, plain: Any, codec: Codec[T]) -> T:
         raise located from None
 
 
-def seconds_of(text: str) -> float | None:
+def duration_seconds(text: str) -> float | None:
     """Parse a duration such as `1m30s` into seconds, or return None if it isn't one."""
     if not _DURATION.fullmatch(text):
         return None
     return sum(float(number) * UNITS[unit] for number, unit in _PART.findall(text))
 
 
-def _with_durations(plain: Any, shape: Shape) -> Any:
+def _convert_durations(plain: Any, shape: Shape) -> Any:
     """Return a copy in which strings such as `1m30s` are durations where the type expects them."""
     if isinstance(plain, dict):
-        return {key: _with_durations(item, _inner(shape, key)[1]) for key, item in plain.items()}
+        return {
+            key: _convert_durations(item, _lookup_field(shape, key)[1])
+            for key, item in plain.items()
+        }
     if isinstance(plain, list):
         items = union_of(part for member in members_of(shape) for part in member.parts)
-        return [_with_durations(item, items) for item in plain]
-    if isinstance(plain, str) and (seconds := seconds_of(plain)) is not None:
+        return [_convert_durations(item, items) for item in plain]
+    if isinstance(plain, str) and (seconds := duration_seconds(plain)) is not None:
         classes = {member.cls for member in members_of(shape)}
         if timedelta in classes and str not in classes and seconds < timedelta.max.total_seconds():
             return timedelta(seconds=seconds)
     return plain
 
 
-def _inner(shape: Shape, name: str) -> tuple[str, Shape]:
+def _lookup_field(shape: Shape, name: str) -> tuple[str, Shape]:
     """Return a field's key and shape. `name` may be lowercased, as in an environment variable."""
     for member in members_of(shape):
         if member.kind == "dict":
             return name, member.parts[1]
-        fields: Iterable[Field] = [member.fields[name]] if name in member.fields else ()
+        fields: Iterable[RecordField] = [member.fields[name]] if name in member.fields else ()
         for field in fields or member.fields.values():
             if name in (field.key, field.key.lower(), field.name):
                 return field.key, field.shape
@@ -95,11 +98,11 @@ def parse_assignments(
         if names[: len(root)] == list(root):
             declared = shape
             for index in range(len(root), len(names)):
-                names[index], declared = _inner(declared, names[index])
-        yield ".".join(names), _parsed(text, declared)
+                names[index], declared = _lookup_field(declared, names[index])
+        yield ".".join(names), _parse_value(text, declared)
 
 
-def _parsed(text: str, shape: Shape) -> Any:
+def _parse_value(text: str, shape: Shape) -> Any:
     """Parse a string from the environment as JSON, unless its type is represented as a string."""
     members = members_of(shape)
     if [member.cls for member in members] == [bool] and text.lower() in _BOOLEANS:
@@ -108,19 +111,19 @@ def _parsed(text: str, shape: Shape) -> Any:
         value = msgspec.json.decode(text.encode("utf-8", "surrogateescape"))
     except DECODE_ERRORS:
         return text
-    takes_text = [_takes_text(member) for member in members]
+    accepts_string = [_accepts_string(member) for member in members]
     if value is None:
-        return None if shape.is_nullable or not all(takes_text) else text
-    if all(takes_text):
+        return None if shape.is_nullable or not all(accepts_string) else text
+    if all(accepts_string):
         return text
     # Unless the type says otherwise, "1.10" and "1234e56" must not be normalized as numbers.
-    is_open = any(takes_text) or any(member.kind == "any" for member in members)
+    is_open = any(accepts_string) or any(member.kind == "any" for member in members)
     is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
     is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64
     return text if is_too_large or (is_open and is_respelled) else value
 
 
-def _takes_text(shape: Shape) -> bool:
+def _accepts_string(shape: Shape) -> bool:
     if shape.kind not in ("scalar", "custom"):
         return False
     if issubclass(shape.cls, Enum):

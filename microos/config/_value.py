@@ -29,14 +29,14 @@ from microos._cluster.kernel import Kernel
 from microos._values import Codec, InvalidValueError, codec_of
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
-    with_changes,
+    apply_changes,
 )
 from microos.config._paths import DEFAULT, document_name
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
     may_contain_secrets,
 )
-from microos.config._typed import converted
+from microos.config._typed import convert_to_declared
 from microos.errors import RejectedError
 
 T = TypeVar("T")
@@ -86,7 +86,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
 
     async def read(self, deadline: float) -> _ValueSnapshot:
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
-        await self._kernel.log.barrier(timeout=self._left(deadline))
+        await self._kernel.log.barrier(timeout=self._time_left(deadline))
         # Read only the cluster's layer, so that local values don't leak into the write.
         document = cluster.machine.get(namespace, document_name(path))
         documents = [] if document is None else [document.document]
@@ -100,13 +100,17 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
 
     async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
         await self._resolver.cluster.write(
-            self._path, after.data, self._namespace, self._left(deadline), if_version=before.version
+            self._path,
+            after.data,
+            self._namespace,
+            self._time_left(deadline),
+            if_version=before.version,
         )
 
     async def release(self) -> None:
         """Do nothing, because `read` takes no lock."""
 
-    def _left(self, deadline: float) -> float:
+    def _time_left(self, deadline: float) -> float:
         return max(0.0, deadline - self._kernel.runtime.clock.now())
 
 
@@ -140,7 +144,7 @@ class Value(Handle, Generic[T]):
         self._namespace = namespace
         self._valid = b""
         """The last valid value, encoded, or empty if there hasn't been one."""
-        self._fault = ""
+        self._last_error = ""
         """The validation error last reported for the current value, so that it is logged only
         once.
         """
@@ -169,12 +173,12 @@ class Value(Handle, Generic[T]):
         except RejectedError as error:
             if plain is None or not self._valid:
                 raise
-            reason, before = str(error.__cause__), self._fault
-            self._fault = reason
+            reason, before = str(error.__cause__), self._last_error
+            self._last_error = reason
             if reason != before:
                 self._kernel.runtime.observe("config", ConfigValueRejected(self._path, reason))
             return self._typed(msgspec.msgpack.decode(self._valid))
-        self._valid, self._fault = encode_in_order(plain), ""
+        self._valid, self._last_error = encode_in_order(plain), ""
         return value
 
     @property
@@ -239,7 +243,7 @@ class Value(Handle, Generic[T]):
             old = msgspec.msgpack.decode(self._encoded(value))
             results.append(change(value))
             new = msgspec.msgpack.decode(self._encoded(results[-1]))
-            return _ValueSnapshot(encode_in_order(with_changes(stored, old, new)), before.version)
+            return _ValueSnapshot(encode_in_order(apply_changes(stored, old, new)), before.version)
 
         target = _ValueUpdateTarget(self._kernel, self._resolver, self._path, self._namespace)
         key = (self._namespace, self._path)
@@ -253,7 +257,7 @@ class Value(Handle, Generic[T]):
 
     def _typed(self, plain: Any) -> T:
         try:
-            return converted(self._path, plain, self._codec)
+            return convert_to_declared(self._path, plain, self._codec)
         except InvalidValueError as error:
             if plain is not None:
                 raise RejectedError(
@@ -261,13 +265,13 @@ class Value(Handle, Generic[T]):
                     "set a value of this type"
                 ) from error
             with suppress(InvalidValueError):
-                return converted(self._path, {}, self._codec)
+                return convert_to_declared(self._path, {}, self._codec)
             raise RejectedError(
                 f"config {self._path!r} is not set, and {type_name(self._of)} has no defaults; "
                 "set a value, or use a type whose fields have defaults"
             ) from error
 
-    def _fault_of(self, plain: Any) -> ConfigErrorDetail | None:
+    def _validation_error(self, plain: Any) -> ConfigErrorDetail | None:
         """Return the validation error for a value, or None if it is valid."""
         try:
             self._typed(plain)
@@ -313,7 +317,7 @@ class DeclaredValues:
             self._create
         )
         self._declared: deque[Value[Any]] = deque(maxlen=limits.CONFIG_VALUES)
-        kernel.calls.serve(CHECK_ENDPOINT, self._serve_faults)
+        kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
 
     def declare(self, path: str, of: type[T], namespace: str) -> Value[T]:
         """Return the handle for a path and type."""
@@ -340,7 +344,7 @@ class DeclaredValues:
         )
         return tuple(dict.fromkeys(error for errors in responses.values() for error in errors))
 
-    async def _serve_faults(self, call: IncomingCall) -> bytes:
+    async def _serve_validation(self, call: IncomingCall) -> bytes:
         name, document = _decode_check(call.body)
         found = []
         for declared in tuple(self._declared):
@@ -349,6 +353,6 @@ class DeclaredValues:
             documents = self._resolver.documents_with(name, document, declared._environment)
             if documents is not None:
                 plain = self._resolver.cluster.plain_at(declared._path, documents, "decrypted")
-                error = await self._executor(partial(declared._fault_of, plain))
+                error = await self._executor(partial(declared._validation_error, plain))
                 found += [error] if error else []
         return encode(found)

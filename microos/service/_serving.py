@@ -42,7 +42,7 @@ from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._security.access import LEEWAY, Authorizer, Identity
 from microos._telemetry.log_record import safe_str
-from microos._values.errors import without_pydantic_input
+from microos._values.errors import redact_pydantic_input
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -501,10 +501,10 @@ class _ErrorBoundary(NamedTuple):
             frame = frame.tb_next
         # `str(error)` is application code and may raise too, which `traceback` handles.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
-        text = without_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
+        text = redact_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
         text = text[: limits.HANDLER_ERROR_LENGTH]
         # Truncate from the front, to keep the innermost frame and the error itself.
-        frames = without_pydantic_input("".join(explained.format()))
+        frames = redact_pydantic_input("".join(explained.format()))
         frames = _replace_surrogates(frames)[-limits.TRACEBACK_LENGTH :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
         facts: dict[str, object] = {

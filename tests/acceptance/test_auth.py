@@ -21,7 +21,7 @@ from microos._telemetry.log_record import record_of
 from microos.auth import _issuer as issuer
 from microos.auth import _passwords as passwords
 from microos.auth._issuer import Token, TokenIssuer
-from microos.auth._machine import REPETITION
+from microos.auth._machine import RETRY_WINDOW
 from microos.auth._messages import SigningKey
 from microos.auth._tokens import base64url, challenge_of, claims_of
 from microos.errors import (
@@ -132,7 +132,7 @@ async def reasons(*attempts: Callable[[], Awaitable[object]]) -> list[str]:
 def hashes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return a list of the secrets that are compared with a hash from now on."""
     compared: list[str] = []
-    original = passwords.fits
+    original = passwords.verify_secret
 
     def fits(secret: str, hash: str) -> bool:
         compared.append(secret)
@@ -200,7 +200,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         async def rotate() -> None:
             for node in (a, b, c):
                 await node.auth.rotate()
-                await cluster.sleep(1.1 * issuer.KEY_PAUSE)
+                await cluster.sleep(1.1 * issuer.KEY_LOOKUP_INTERVAL)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(rotate)
@@ -296,7 +296,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         assert await reasons(repeat[2]) == ["invalid_grant"]
         late = await log_in(a)
         await b.auth.logins.refresh("web", late.refresh_token)
-        await cluster.sleep(REPETITION)
+        await cluster.sleep(RETRY_WINDOW)
         assert await reasons(lambda: c.auth.logins.refresh("web", late.refresh_token)) == [
             "invalid_grant"
         ]

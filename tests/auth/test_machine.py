@@ -18,7 +18,7 @@ from microos.auth._machine import (
     CODE_TTL,
     LOGIN_TTL,
     LOGINS_PER_ACCOUNT,
-    REPETITION,
+    RETRY_WINDOW,
     REVOCATION_RETENTION,
     SECOND,
     AuthMachine,
@@ -221,7 +221,7 @@ class Model:
             if used == login.token:
                 assert used not in self.spent
                 self.spent.add(used)
-                login.repeatable = (used, self.log.now + REPETITION)
+                login.repeatable = (used, self.log.now + RETRY_WINDOW)
             else:
                 self.repeated += 1
                 login.repeatable = (-1, 0)

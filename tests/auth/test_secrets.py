@@ -8,7 +8,7 @@ import trio
 from microos._security.keyring import format_key
 from microos.auth import _passwords as passwords
 from microos.auth import _secrets as secrets
-from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE, GuessLimiter, network_of
+from microos.auth._secrets import FAILURE_BURST, FAILURE_INTERVAL, GuessLimiter, network_of
 from microos.errors import MicroosError, OverloadedError
 from microos.settings import Settings
 from tests.admin.messages import invoke
@@ -43,13 +43,13 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
             for number in range(30):
                 nursery.start_soon(attempt, str(number))
         assert sorted(set(found)) == ["invalid_client", "rate_limit"]
-        assert len(compared) < WRONG_MAX + secrets.HASHES_MAX
+        assert len(compared) < FAILURE_BURST + secrets.HASHES_MAX
 
         # The account is locked for this client only, and not for long.
         found.clear()
         await attempt("right")
         await node.auth.issue("billing", "right", address="10.0.0.1")
-        await cluster.sleep(2 * WRONG_PAUSE)
+        await cluster.sleep(2 * FAILURE_INTERVAL)
         await attempt("right")
         assert found == ["rate_limit", ""]
 
@@ -59,21 +59,21 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
 def test_long_names_of_unknown_accounts_are_not_kept() -> None:
     guesses = GuessLimiter()
 
-    guesses.was_wrong("x" * 1_000_000, "10.0.0.1", 0.0)
+    guesses.record_failure("x" * 1_000_000, "10.0.0.1", 0.0)
 
     assert sum(len(name) for name, _ in guesses._due) < 1000
 
 
 def test_wrong_secrets_are_forgotten_one_by_one() -> None:
     guesses = GuessLimiter()
-    for _ in range(WRONG_MAX):
+    for _ in range(FAILURE_BURST):
         guesses.check("Ann", "10.0.0.1", 0.0)
-        guesses.was_wrong("ann", "10.0.0.1", 0.0)
+        guesses.record_failure("ann", "10.0.0.1", 0.0)
 
     with pytest.raises(OverloadedError):
-        guesses.check("ann", "10.0.0.1", WRONG_PAUSE - 1)
+        guesses.check("ann", "10.0.0.1", FAILURE_INTERVAL - 1)
     guesses.check("ann", "10.0.0.2", 0.0)
-    guesses.check("ann", "10.0.0.1", WRONG_PAUSE)
+    guesses.check("ann", "10.0.0.1", FAILURE_INTERVAL)
 
 
 def test_clients_are_told_apart_by_their_network() -> None:

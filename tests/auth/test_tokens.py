@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from microos._security.keyring import Keyring
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount
-from microos.auth._tokens import Tokens, jose, new_key
+from microos.auth._tokens import TokenCodec, jose, new_key
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, OAuthRequest
 
@@ -38,7 +38,7 @@ class Issuer:
         self.machine.accounts["ann"] = self.account
         self.key = self.add_key(seed)
         self.now = float(NOW)
-        self.tokens = Tokens(self.machine, lambda: ISSUER, ["orders"], lambda: self.now)
+        self.tokens = TokenCodec(self.machine, lambda: ISSUER, ["orders"], lambda: self.now)
 
     def add_key(self, seed: int) -> SigningKey:
         key = new_key(Random(seed).randbytes, KEYRING, NOW)
@@ -52,7 +52,7 @@ class Issuer:
     def signed(self, header: dict[str, Any] | None = None, **claims: Any) -> str:
         """Return a token with other claims or another header, signed with the right key."""
         head, body, _ = self.token().split(".")
-        seed = KEYRING.decrypt_value(self.key.sealed)
+        seed = KEYRING.decrypt_value(self.key.encrypted_key)
         private = {"kty": "OKP", "crv": "Ed25519", "x": text(self.key.public), "d": text(seed)}
         return str(
             jose().jwt.encode(

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import microos
 from microos._base import limits
 from microos._security.keyring import Keyring
-from microos.config._layers import Source, documents_of
+from microos.config._layers import LocalSource, encode_documents
 from microos.errors import LimitError, RejectedError
 from microos.settings import Settings
 from tests.admin.messages import invoke
@@ -61,7 +61,7 @@ def test_later_layers_win_field_by_field_in_any_order_of_loading(
 ) -> None:
     async def test(node: OneNode) -> None:
         config = node.config
-        file, url, environment = Source("file"), Source("url"), Source("environment")
+        file, url, environment = LocalSource("file"), LocalSource("url"), LocalSource("environment")
         config._resolver._below, config._resolver._above = [file, url], [environment]
 
         async def load(number: int, value: Any) -> None:
@@ -72,7 +72,7 @@ def test_later_layers_win_field_by_field_in_any_order_of_loading(
             else:
                 source = (file, url, None, environment)[number]
                 assert source is not None
-                source.replace(documents_of({"d": value}), 0.0)
+                source.replace(encode_documents({"d": value}), 0.0)
 
         present = [(n, value) for n, value in enumerate(layers) if value is not ABSENT]
         for number, value in random.sample(present, len(present)):

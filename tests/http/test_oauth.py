@@ -28,7 +28,7 @@ from microos import blocking
 from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
-from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
+from microos.auth._secrets import FAILURE_BURST, FAILURE_INTERVAL
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
 from microos.http import _application as application
@@ -338,15 +338,15 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
     assert refusal(server.post("token", form)) == (401, "invalid_client")
     assert attempt("billing", server.secrets["billing"]) == 403
 
-    found = [attempt("Bob", f"<b>{number}") for number in range(WRONG_MAX + 1)]
-    assert found == [*[403] * WRONG_MAX, 429]
+    found = [attempt("Bob", f"<b>{number}") for number in range(FAILURE_BURST + 1)]
+    assert found == [*[403] * FAILURE_BURST, 429]
     assert attempt("ann", PASSWORD) == 303
     log = server.nodes.all[0].log_text()
     assert ("auth.wrong_secret account=billing" in log, "<b>" in log) == (True, False)
     form |= {"client_id": "bob"}
     limited = server.post("token", form)
     assert refusal(limited) == (429, "temporarily_unavailable")
-    assert 0 < int(limited.headers["retry-after"]) <= WRONG_PAUSE
+    assert 0 < int(limited.headers["retry-after"]) <= FAILURE_INTERVAL
 
 
 def test_one_client_cannot_keep_others_from_logging_in() -> None:

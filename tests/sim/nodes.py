@@ -237,7 +237,10 @@ class NodesSimulation(Layer):
         try:
             async with (
                 open_in_runtime(
-                    runtime, self._settings(machine), (service,), program=process.application.attach
+                    runtime,
+                    self._settings(machine),
+                    (service,),
+                    make_adapter=process.application.attach,
                 ) as node,
                 trio.open_nursery() as n,
             ):
