@@ -211,7 +211,7 @@ class MemberKey:
         """Return a 64-byte signature, which `is_signed` verifies."""
         return self._signing.sign(data)
 
-    def open(self, sealed: bytes) -> bytes:
+    def decrypt(self, sealed: bytes) -> bytes:
         """Decrypt data that `encrypt_for` encrypted for this member.
 
         Raises:

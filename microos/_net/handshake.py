@@ -185,7 +185,7 @@ class HandshakeConnection:
             head += data
         return head
 
-    async def seal(self, session: TlsSession, clock: Clock, received: bytes = b"") -> None:
+    async def start_tls(self, session: TlsSession, clock: Clock, received: bytes = b"") -> None:
         """Upgrade the stream to TLS. `received` holds any bytes that were already read.
 
         Raises:

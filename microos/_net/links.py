@@ -368,7 +368,7 @@ class LinkManager:
                 return
             try:
                 if self.sealer is not None and head.startswith(wire.TLS):
-                    await connection.seal(self.sealer.accept(), self.clock, head)
+                    await connection.start_tls(self.sealer.accept(), self.clock, head)
                     head = await connection.first_bytes()
                 flags = unpack_first_bytes(head, self.label)
                 if flags & wire.FLAG_ADMISSION and self.on_admission is not None:
@@ -486,7 +486,7 @@ class LinkManager:
         is_kept = False
         try:
             if self.sealer is not None:
-                await connection.seal(self.sealer.dial(), self.clock)
+                await connection.start_tls(self.sealer.dial(), self.clock)
             answer = await introduce(connection, self.label, self.me())
             # There must be no checkpoint from here on, or another task could add a link between our
             # decision and `_link`.
@@ -768,5 +768,5 @@ def _describe(head: bytes) -> str:
     if head[:4] in wire.HTTP_METHODS:
         return "http"
     if head.startswith(wire.TLS):
-        return "sealed"
+        return "encrypted"
     return "malformed" if head[:2] == wire.MAGIC else "foreign"

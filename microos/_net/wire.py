@@ -163,7 +163,9 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         raise RemoteProtocolError(f"expected a sealed or plain datagram, found key id {key}")
     if keyring is None:
         if sealed:
-            raise DecryptionError("expected a plain datagram, found a sealed one", reason="sealed")
+            raise DecryptionError(
+                "expected a plain datagram, found a sealed one", reason="encrypted"
+            )
         return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4])
     if not sealed:
         raise DecryptionError("expected a sealed datagram, found a plain one", reason="plain")

@@ -278,7 +278,7 @@ async def _enter_directory(
     if may_share and not settings.client and not settings._uses_tokens:
         siblings, disk = await Siblings.enter(settings, [service.name for service in services])
     elif settings.data_dir is not None:
-        disk = await SystemDisk.at(settings.data_dir)
+        disk = await SystemDisk.acquire(settings.data_dir)
 
     @stack.push_async_callback
     async def release() -> None:

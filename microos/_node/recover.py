@@ -29,7 +29,7 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
     Raises:
         StorageError: If the directory is in use or contains no state.
     """
-    disk = await SystemDisk.at(directory)
+    disk = await SystemDisk.acquire(directory)
     try:
         runtime = system(SystemClock(), disk, lambda source, note: None)
         return await recover_in_runtime(runtime, directory, confirmed=confirmed)

@@ -66,7 +66,7 @@ class SystemDisk:
             os.close(self._directory)
 
     @staticmethod
-    async def at(path: Path) -> SystemDisk:
+    async def acquire(path: Path) -> SystemDisk:
         """Lock the directory `path` for this process, creating it with mode 0700 if necessary.
 
         Raises:

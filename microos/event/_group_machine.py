@@ -296,7 +296,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             )
         self.groups.pop(name, None)
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
         """Reassign the partitions of ended sessions. Cost: O(groups + consumers)."""
         events: list[object] = []
         removed = set(sessions)

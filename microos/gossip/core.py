@@ -320,7 +320,7 @@ class Gossip:
         version, old, _ = self._state.me.states.get(kind, (0, None, b""))
         if body == old:
             return
-        update = self._state.proven(UserState(self._state.me.boot, kind, version + 1, bytes(body)))
+        update = self._state.signed(UserState(self._state.me.boot, kind, version + 1, bytes(body)))
         self._state.me.states[kind] = (update.version, update.body, update.proof)
         self._state.table.changed(self._state.me)
         self._state.spread(("state", self._state.me.node_id, str(kind)), update, now)

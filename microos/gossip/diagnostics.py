@@ -152,7 +152,7 @@ class DigestRepaired(msgspec.Struct, frozen=True, gc=False):
 class JoinRejected(msgspec.Struct, frozen=True, gc=False):
     """A peer rejected our join request. Emitted once per address until the outcome changes."""
 
-    _logged_as = ("warning", "refused")
+    _logged_as = ("warning", "join_rejected")
 
     reason: str
     """`name`, `other_cluster`, or the reason for a `rejected:` dial (see `DialCompleted`)."""

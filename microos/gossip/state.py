@@ -193,10 +193,10 @@ class GossipState:
         """Return a member's latest known announcement about itself."""
         if entry is self.me and self._proven != entry.content_incarnation:
             self._proven = entry.content_incarnation
-            entry.proof = self.proven(self._alive_of(entry)).proof
+            entry.proof = self.signed(self._alive_of(entry)).proof
         return self._alive_of(entry)
 
-    def proven(self, update: Announcement) -> Announcement:
+    def signed(self, update: Announcement) -> Announcement:
         """Return a signed copy of one of this node's announcements."""
         if self.prover is None:
             return update

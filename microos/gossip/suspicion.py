@@ -13,7 +13,7 @@ single accuser to `base` with the `expected` number of confirmations.
              0  1   2    expected
 
 A refused connection is stronger evidence, because it shows that the host is up and the process
-isn't. One such accusation cuts the timeout to `base`. With `refusals_needed` of them from distinct
+isn't. One such accusation cuts the timeout to `base`. With `refused_needed` of them from distinct
 accusers, the suspect is declared dead unless it refutes within `refused_wait`.
 
 Source: Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More

@@ -509,7 +509,7 @@ class UpdateHandler:
             return
         if entry is self._state.me:
             # Only we set our own states, so this one is forged. Overwrite it everywhere.
-            update = self._state.proven(replace(update, version=update.version + 1, body=body))
+            update = self._state.signed(replace(update, version=update.version + 1, body=body))
         entry.states[update.kind] = (update.version, update.body, update.proof)
         self._state.table.changed(entry)
         self._state.spread(("state", entry.node_id, str(update.kind)), update, now)

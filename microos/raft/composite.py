@@ -230,7 +230,7 @@ class CompositeMachine:
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
             for number, machine in self._machines.items():
-                events.extend((number, event) for event in machine.ended(ended, stamp))
+                events.extend((number, event) for event in machine.on_sessions_ended(ended, stamp))
         return encode(result)
 
     # Reads.

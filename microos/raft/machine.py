@@ -65,7 +65,9 @@ class StateMachine(Protocol):
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
         """Apply a command. `session` is 0 if the command doesn't belong to one."""
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
         """Release what the ended sessions own, and return the resulting events."""
 
     def snapshot(self) -> bytes:
@@ -150,7 +152,9 @@ class TypedMachine(ABC, Generic[C, R, S]):
             result = rejected(public_error_name(error), error.reason, str(error))
         return CommandOutcome(result, tuple(events))
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
         return ()  # Most state doesn't belong to a session.
 
     def snapshot(self) -> bytes:

@@ -192,7 +192,9 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             self._grant(key, stamp, events)  # The next waiters may be able to share the lock.
         return AcquireCancelled(False)
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
         """Remove ended sessions from all locks, and then grant those locks to the next waiters.
 
         Cost: O(locks that these sessions hold or wait for).

@@ -698,7 +698,7 @@ async def dial_as(
     )
     stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
     connection = HandshakeConnection(stream)
-    await connection.seal(tls.dial(), SystemClock())
+    await connection.start_tls(tls.dial(), SystemClock())
     await connection.stream.send_all(pack_preface(label_hash("shop"), flags))
     return connection
 
@@ -750,9 +750,9 @@ def test_no_member_can_pose_as_another() -> None:
         me = honest.members.gossip.core._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
         assert thief.admission is not None
-        signed = replace(alive, proof=thief.admission.keys.sign(signed_part(alive)))
+        signed = replace(alive, signature=thief.admission.keys.sign(signed_part(alive)))
         leave = encode(RingAdvert(participate=False, departure="leave"))
-        state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.proof)
+        state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.signature)
         to = parse_address(cluster[1].address)
         thief.members.gossip._send(pack([encode(alive), encode(signed), encode(state)]), to)
         await cluster.sleep(1.0)

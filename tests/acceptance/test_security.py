@@ -124,7 +124,7 @@ def test_clusters_with_different_labels_or_keys_never_merge(
     assert any(isinstance(note.what, ForeignTraffic) for note in cluster.notes)
 
 
-REFUSED = "wrong_cluster plain sealed unauthenticated unknown_key forged"
+REFUSED = "wrong_cluster plain encrypted unauthenticated unknown_key forged"
 
 
 def refusals(cluster: Cluster, number: int) -> int:

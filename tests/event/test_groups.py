@@ -123,7 +123,7 @@ class Member:
         for session, position in [*sim.running]:
             if session == self.session:
                 del sim.running[session, position]
-        sim.after(0.5, lambda: sim.machine.ended((self.session,), STAMP))
+        sim.after(0.5, lambda: sim.machine.on_sessions_ended((self.session,), STAMP))
         sim.after(0.2, sim.join)
 
 
@@ -333,5 +333,5 @@ def test_member_with_other_topics_joins_only_an_empty_group() -> None:
     refused = join(3, "order.placed")
     assert isinstance(refused, CommandRejected)
     assert "'g' has members with other topics: order.paid, order.placed" in refused.message
-    machine.ended((SessionId(1), SessionId(2)), STAMP)
+    machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()

@@ -17,9 +17,9 @@ from microos._net.network import ByteStream
 from tests.net.nodes import Simulation, until
 
 
-@pytest.fixture(params=["plain", "sealed"])
+@pytest.fixture(params=["plain", "encrypted"])
 def keys(request: pytest.FixtureRequest) -> Sequence[bytes]:
-    return (b"a" * 32,) if request.param == "sealed" else ()
+    return (b"a" * 32,) if request.param == "encrypted" else ()
 
 
 @pytest.mark.parametrize("ip", ["10.0.0.9", "10.0.0.2"], ids=["same source", "other source"])

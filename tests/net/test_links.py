@@ -22,7 +22,7 @@ from microos.errors import RemoteProtocolError
 from tests.net.nodes import LATENCY, Node, Simulation, until
 
 
-@pytest.fixture(params=[(), (b"k" * 32,)], ids=["plain", "sealed"])
+@pytest.fixture(params=[(), (b"k" * 32,)], ids=["plain", "encrypted"])
 def keys(request: pytest.FixtureRequest) -> Sequence[bytes]:
     keys: Sequence[bytes] = request.param
     return keys

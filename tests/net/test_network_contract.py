@@ -25,7 +25,7 @@ from tests.net.rules import PlainRules
 ANY = Address("127.0.0.1", 0)
 
 
-@pytest.fixture(params=["system", "memory", "system, sealed", "memory, sealed"])
+@pytest.fixture(params=["system", "memory", "system, encrypted", "memory, encrypted"])
 async def network(request: pytest.FixtureRequest) -> AsyncIterator[Network]:
     kind, _, is_sealed = request.param.partition(", ")
     with trio.fail_after(10.0):

@@ -90,8 +90,8 @@ async def test_node_with_a_secret_and_node_without_do_not_connect(
     assert from_plain.outcome == "rejected:plain"
     assert from_sealed.outcome == "reset"
     assert sealed.ups == plain.ups == []
-    assert (sealed.foreign, plain.foreign) == (["plain"], ["sealed"])
-    assert plain.count("sealed") == 1
+    assert (sealed.foreign, plain.foreign) == (["plain"], ["encrypted"])
+    assert plain.count("encrypted") == 1
 
 
 async def test_nodes_with_different_keys_do_not_connect(
@@ -131,7 +131,7 @@ async def test_dialler_must_match_its_certificate(
     node = await sim.node("a", 1)
 
     connection = await outsider(sim, node)
-    await connection.seal(tls("t").dial(), SystemClock())
+    await connection.start_tls(tls("t").dial(), SystemClock())
     answer = await introduce(connection, LABEL, HELLO)
 
     assert answer == Bye("identity")
@@ -146,7 +146,7 @@ async def test_dialler_cannot_claim_to_be_another_service(
 
     for service, accepted in (("web", True), ("bank", False)):
         connection = await outsider(sim, node)
-        await connection.seal(tls("s", name="web").dial(), SystemClock())
+        await connection.start_tls(tls("s", name="web").dial(), SystemClock())
         answer = await introduce(connection, LABEL, msgspec.structs.replace(HELLO, service=service))
         assert isinstance(answer, Hello) == accepted, answer
 
@@ -160,7 +160,7 @@ async def test_dialled_node_must_match_its_certificate(
 
     async def impersonate() -> None:
         connection = HandshakeConnection(await listener.accept())
-        await connection.seal(tls("t").accept(), SystemClock())
+        await connection.start_tls(tls("t").accept(), SystemClock())
         await connection.first_bytes()
         await connection.message()
         await connection.stream.send_all(wire.pack_preface(LABEL) + link_frame(HELLO))
@@ -181,7 +181,7 @@ async def test_command_line_certificate_cannot_open_a_link(
     node = await sim.node("a", 1)
 
     connection = await outsider(sim, node)
-    await connection.seal(tls(certificates.CONTROL).dial(), SystemClock())
+    await connection.start_tls(tls(certificates.CONTROL).dial(), SystemClock())
     answer = await introduce(connection, LABEL, HELLO)
 
     assert answer == Bye("identity")
@@ -224,7 +224,7 @@ async def test_remote_control_connection_requires_the_secret(
 
     node.on_control = serve
     connection = await outsider(sim, node, ip="10.0.0.2")
-    await connection.seal(tls(certificates.CONTROL).dial(), SystemClock())
+    await connection.start_tls(tls(certificates.CONTROL).dial(), SystemClock())
     await connection.stream.send_all(CONTROL)
 
     assert await read_all(connection.stream) == b"answer"
@@ -259,7 +259,7 @@ def test_node_survives_any_input(chunks: list[bytes], valid_steps: int) -> None:
                 if valid_steps == 1:
                     await raw.send_all(_hello())
                 if valid_steps >= 2:
-                    await connection.seal(tls("s").dial(), SystemClock())
+                    await connection.start_tls(tls("s").dial(), SystemClock())
                 target = raw if valid_steps < 3 else connection.stream
                 for chunk in chunks:
                     await target.send_all(chunk)

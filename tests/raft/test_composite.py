@@ -48,7 +48,9 @@ class Notebook:
         self.lines.append((session, command))
         return CommandOutcome(encode(len(self.lines)), (("line", command),))
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
         return tuple(("ended", session) for session in sessions)
 
     def snapshot(self) -> bytes:

@@ -114,7 +114,7 @@ def test_plain_and_sealed_nodes_reject_each_other() -> None:
     with pytest.raises(DecryptionError) as at_plain:
         wire.unpack_datagram(sealed, 5)
 
-    assert (at_sealed.value.reason, at_plain.value.reason) == ("plain", "sealed")
+    assert (at_sealed.value.reason, at_plain.value.reason) == ("plain", "encrypted")
     assert len(sealed) == limits.DATAGRAM_HEADER + 1 + limits.DATAGRAM_TAG
 
 

@@ -18,7 +18,7 @@ async def disk(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     if request.param == "memory":
         opened = MemoryDisk().attach()
     else:
-        opened = await SystemDisk.at(tmp_path / "data")
+        opened = await SystemDisk.acquire(tmp_path / "data")
     yield opened
     await opened.close()
 

@@ -19,21 +19,21 @@ from microos.errors import StorageError
 
 
 async def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
-    disk = await SystemDisk.at(tmp_path / "data")
+    disk = await SystemDisk.acquire(tmp_path / "data")
 
     with pytest.raises(StorageError, match=f"in use by process {os.getpid()}: stop it") as caught:
-        await SystemDisk.at(tmp_path / "data")
+        await SystemDisk.acquire(tmp_path / "data")
 
     assert caught.value.reason == "locked"
     await disk.close()
-    await (await SystemDisk.at(tmp_path / "data")).close()
+    await (await SystemDisk.acquire(tmp_path / "data")).close()
 
 
 async def test_a_directory_proves_the_end_of_its_last_process_unless_it_was_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def predecessor_ended(name: str = "data") -> bool:
-        disk = await SystemDisk.at(tmp_path / name)
+        disk = await SystemDisk.acquire(tmp_path / name)
         await disk.close()
         return disk.predecessor_ended
 
@@ -50,7 +50,7 @@ async def test_a_directory_proves_the_end_of_its_last_process_unless_it_was_copi
 
 
 async def test_files_are_accessible_only_to_their_owner(tmp_path: Path) -> None:
-    disk = await SystemDisk.at(tmp_path / "deep" / "data")
+    disk = await SystemDisk.acquire(tmp_path / "deep" / "data")
     await disk.open("a", create=True)
     await disk.close()
 
@@ -63,11 +63,11 @@ async def test_path_of_a_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
 
     with pytest.raises(StorageError, match="cannot be used"):
-        await SystemDisk.at(tmp_path / "file")
+        await SystemDisk.acquire(tmp_path / "file")
 
 
 async def test_a_synced_write_to_a_deleted_file_fails(tmp_path: Path) -> None:
-    disk = await SystemDisk.at(tmp_path)
+    disk = await SystemDisk.acquire(tmp_path)
     file = await disk.open("a", create=True)
     await file.write([b"kept"], 0, sync=True)
     (tmp_path / "a").unlink()
@@ -79,7 +79,7 @@ async def test_a_synced_write_to_a_deleted_file_fails(tmp_path: Path) -> None:
 
 
 async def test_cancelled_write_is_completed(tmp_path: Path) -> None:
-    disk = await SystemDisk.at(tmp_path)
+    disk = await SystemDisk.acquire(tmp_path)
     file = await disk.open("a", create=True)
     gate = threading.Event()
 
@@ -96,18 +96,18 @@ async def test_cancelled_write_is_completed(tmp_path: Path) -> None:
 
 
 async def test_cancelled_close_releases_the_directory(tmp_path: Path) -> None:
-    disk = await SystemDisk.at(tmp_path)
+    disk = await SystemDisk.acquire(tmp_path)
 
     with trio.CancelScope() as scope:
         scope.cancel()
         await disk.close()
 
-    disk = await SystemDisk.at(tmp_path / "other")
+    disk = await SystemDisk.acquire(tmp_path / "other")
     await disk.close()
 
 
 async def test_slow_disk_does_not_block_the_event_loop(tmp_path: Path) -> None:
-    disk = await SystemDisk.at(tmp_path)
+    disk = await SystemDisk.acquire(tmp_path)
     gate = threading.Event()
     ticks = 0
 

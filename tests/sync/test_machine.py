@@ -61,7 +61,7 @@ class Log:
         return token
 
     def end(self, *sessions: SessionId) -> None:
-        self.events += self.machine.ended(sessions, self.step())
+        self.events += self.machine.on_sessions_ended(sessions, self.step())
         self.machine.check()
 
 

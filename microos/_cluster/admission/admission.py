@@ -272,7 +272,7 @@ class Admission:
             self._sealer = admission_tls(
                 self._runtime, self._label, self._node, self.keys.credentials.private
             )
-        await connection.seal(self._sealer.accept(), self._clock)
+        await connection.start_tls(self._sealer.accept(), self._clock)
         request = await connection.message()
         if (
             not isinstance(request, AdmissionRequest)

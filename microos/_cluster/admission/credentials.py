@@ -164,7 +164,7 @@ async def request_admission(
             connection = HandshakeConnection(await runtime.network.dial(address))
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
             sealer = admission_tls(runtime, label, request.member.node_id, private)
-            await connection.seal(sealer.dial(), runtime.clock)
+            await connection.start_tls(sealer.dial(), runtime.clock)
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
                     f"the node at {address} is not the one that issued the join token; "

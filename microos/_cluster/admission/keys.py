@@ -121,7 +121,7 @@ class ClusterKeys:
         registry, current = self.registry, self.credentials.cluster
         if registry.key_number > current.number and self._node in registry.copies:
             try:
-                key = self.own_key.open(registry.copies[self._node])
+                key = self.own_key.decrypt(registry.copies[self._node])
                 if len(key) != KEY_SIZE:
                     raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, got {len(key)}")
                 secrets = _decrypt_secrets(registry.secrets, key, self._label)

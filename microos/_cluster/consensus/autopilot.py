@@ -120,6 +120,6 @@ class AutopilotDriver:
             pending=leadership.transferee is not None or raft.applied < leadership.pending_change,
             healthy_since=now if self._healthy_since is None else self._healthy_since,
             dead_after=self.settings.dead_after,
-            wanted=self.settings.voters,
-            copies=self.settings.log_replicas,
+            desired=self.settings.voters,
+            log_replicas=self.settings.log_replicas,
         )

@@ -228,7 +228,7 @@ class RaftRequests:
         """Complete the commands whose entries are covered by a received snapshot."""
         for (session, sequence), pending in self.commands.items():
             if session:
-                pending.result = self._machines.answer(SessionId(session), sequence)
+                pending.result = self._machines.cached_result(SessionId(session), sequence)
                 if pending.result is not None:
                     pending.done()
 

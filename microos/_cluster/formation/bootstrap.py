@@ -94,9 +94,9 @@ class Bootstrapper:
         while True:
             now = self._clock.now()
             acceptors, eligible = self._seen()
-            self._core.seen(acceptors, eligible, now)
+            self._core.update_reachable(acceptors, eligible, now)
             if self._found is not None:
-                self._core.heard(self._found, now)
+                self._core.cluster_discovered(self._found, now)
             while self._inbox:
                 message, sender = self._inbox.popleft()
                 self._core.receive(message, sender, now)

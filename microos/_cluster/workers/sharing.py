@@ -113,7 +113,7 @@ class DirectorySharing:
 
     async def _hold_directory(self, own: Kernel) -> None:
         try:
-            disk = await SystemDisk.at(self._siblings.directory)
+            disk = await SystemDisk.acquire(self._siblings.directory)
         except StorageError as error:
             if error.reason == "locked":
                 return  # A sibling was faster.

@@ -162,7 +162,7 @@ class Siblings:
             except OSError:
                 # A node must be able to restart on a full disk. If the directory is unusable for
                 # another reason, this call explains it.
-                return None, await SystemDisk.at(settings.data_dir)
+                return None, await SystemDisk.acquire(settings.data_dir)
         # With seeds, workers need each other only to share a fixed port.
         if parent is None or (settings.seeds and not parse_address(settings.bind).port):
             return None, None
@@ -193,7 +193,7 @@ class Siblings:
                 for other in live:
                     self._check(other)
                 try:
-                    disk = await SystemDisk.at(self.directory)
+                    disk = await SystemDisk.acquire(self.directory)
                 except StorageError as error:
                     if error.reason != "locked" or not live:
                         raise

@@ -161,7 +161,7 @@ def test_the_ring_ignores_ended_sessions() -> None:
     Log(machine).do(proposal(1, "abc"))
     stamp = CommandStamp(1, Index(2), Term(1), 10**12)
 
-    assert machine.ended((SESSION,), stamp) == ()
+    assert machine.on_sessions_ended((SESSION,), stamp) == ()
 
 
 # The proposer.

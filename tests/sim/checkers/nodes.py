@@ -236,7 +236,7 @@ class NodesChecker(LogChecker):
         if covered < raft.log.first_index - 1:
             detail = f"{name} has {covered}, promised {raft.log.first_index - 1}"
             self._fail("safety", "storage.snapshot_lost", detail)
-        hard, wanted = found.hard_state, raft._writes.handed
+        hard, wanted = found.hard_state, raft._writes.submitted
         if not raft._writes.batches and (hard.term, hard.vote) != (wanted.term, wanted.vote):
             self._fail("safety", "storage.vote_lost", f"{name} has {hard}, promised {wanted}")
 
