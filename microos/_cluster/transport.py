@@ -97,7 +97,7 @@ class NodeTransport:
             on_note=self._link_note,
             on_error=self._telemetry.internal_error,
             admit=self._admit,
-            sealer=self._create_tls(),
+            tls_factory=self._create_tls(),
         )
 
     def _create_tls(self) -> TlsSessionFactory | None:
@@ -128,7 +128,7 @@ class NodeTransport:
                 now=self._clock.now(),
                 wall_ms=int(self._clock.wall() * 1000),
                 remembered=local.remembered,
-                prover=self._keys,
+                signer=self._keys,
             ),
             boot=local.boot,
             label=label_hash(settings.cluster),

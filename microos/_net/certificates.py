@@ -198,30 +198,30 @@ class MemberKey:
 
     def __init__(self, secret: bytes) -> None:
         self.secret = secret
-        opening = hashlib.sha256(b"microos member 1" + secret).digest()
-        self._opening = X25519PrivateKey.from_private_bytes(opening)
+        exchange_secret = hashlib.sha256(b"microos member 1" + secret).digest()
+        self._exchange_key = X25519PrivateKey.from_private_bytes(exchange_secret)
         self._signing = Ed25519PrivateKey.from_private_bytes(secret)
-        self.public = self._signing.public_key().public_bytes_raw() + self._opening_public()
+        self.public = self._signing.public_key().public_bytes_raw() + self._exchange_public_key()
         """64 bytes: the Ed25519 key in its certificates, then the X25519 key for `encrypt_for`."""
 
-    def _opening_public(self) -> bytes:
-        return self._opening.public_key().public_bytes_raw()
+    def _exchange_public_key(self) -> bytes:
+        return self._exchange_key.public_key().public_bytes_raw()
 
     def sign(self, data: bytes) -> bytes:
         """Return a 64-byte signature, which `is_signed` verifies."""
         return self._signing.sign(data)
 
-    def decrypt(self, sealed: bytes) -> bytes:
+    def decrypt(self, ciphertext: bytes) -> bytes:
         """Decrypt data that `encrypt_for` encrypted for this member.
 
         Raises:
             DecryptionError: If it was encrypted for a different member.
         """
         try:
-            sender = sealed[:32]
-            shared = self._opening.exchange(X25519PublicKey.from_public_bytes(sender))
-            cipher = _one_time_cipher(shared, sender, self._opening_public())
-            return cipher.decrypt(bytes(12), sealed[32:], None)
+            sender = ciphertext[:32]
+            shared = self._exchange_key.exchange(X25519PublicKey.from_public_bytes(sender))
+            cipher = _one_time_cipher(shared, sender, self._exchange_public_key())
+            return cipher.decrypt(bytes(12), ciphertext[32:], None)
         except (InvalidTag, ValueError) as error:
             raise DecryptionError(
                 "expected data that is sealed for this node, found other"

@@ -51,8 +51,8 @@ CHUNK = 64 * limits.KIB
 """Maximum bytes per read."""
 
 MESSAGE_MAX = limits.FRAME_HEADER + wire.BODY_MAX[Channel.LINK]
-NODE_TEXT = 64
-HOST_TEXT = 255
+NODE_ID_LENGTH = 64
+HOST_LENGTH = 255
 
 _Key = Annotated[bytes, msgspec.Meta(min_length=limits.KEY_SIZE, max_length=limits.KEY_SIZE)]
 _Reason = Annotated[str, msgspec.Meta(pattern="^[a-z_]{1,32}$")]
@@ -61,7 +61,7 @@ _Reason = Annotated[str, msgspec.Meta(pattern="^[a-z_]{1,32}$")]
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """Introduces a node. This is the first frame in each direction."""
 
-    node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_TEXT)]
+    node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_ID_LENGTH)]
     boot: Annotated[BootId, msgspec.Meta(ge=1)]
     name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     address: Address
@@ -153,9 +153,9 @@ def link_frame(message: LinkMessage) -> bytes:
     return wire.pack_frame(Channel.LINK, encode(message))
 
 
-def is_valid_hello(address: Address) -> bool:
+def is_valid_address(address: Address) -> bool:
     """Return whether a received address is valid."""
-    return 0 < len(address.host) <= HOST_TEXT and 0 < address.port <= 65535
+    return 0 < len(address.host) <= HOST_LENGTH and 0 < address.port <= 65535
 
 
 class HandshakeConnection:
@@ -192,10 +192,10 @@ class HandshakeConnection:
             DecryptionError: If the peer doesn't speak TLS or doesn't belong to this cluster.
             trio.BrokenResourceError: If the connection closes during the handshake.
         """
-        sealed = await start_tls(self.stream, session, clock, received)
-        self.stream = sealed
-        self.certified_node, self.certified_service = sealed.node_id, sealed.service
-        self.certified_key = sealed.key
+        tls_stream = await start_tls(self.stream, session, clock, received)
+        self.stream = tls_stream
+        self.certified_node, self.certified_service = tls_stream.node_id, tls_stream.service
+        self.certified_key = tls_stream.key
 
     async def message(self) -> LinkMessage:
         """Return the next link message.
@@ -239,7 +239,7 @@ class HandshakeConnection:
         await self.stream.aclose()
 
 
-async def introduce(connection: HandshakeConnection, label: int, me: Hello) -> Hello | Bye:
+async def exchange_hellos(connection: HandshakeConnection, label: int, me: Hello) -> Hello | Bye:
     """Send our `Hello` on an outbound connection, and return the peer's `Hello` or `Bye`.
 
     Raises:
@@ -252,10 +252,10 @@ async def introduce(connection: HandshakeConnection, label: int, me: Hello) -> H
     if not head:
         raise trio.BrokenResourceError("the peer closed the connection without an answer")
     unpack_first_bytes(head, label)
-    answer = await connection.message()
-    if not isinstance(answer, Hello | Bye):
-        raise RemoteProtocolError(f"expected Hello or Bye, found {type(answer).__name__}")
-    return answer
+    response = await connection.message()
+    if not isinstance(response, Hello | Bye):
+        raise RemoteProtocolError(f"expected Hello or Bye, found {type(response).__name__}")
+    return response
 
 
 def unpack_first_bytes(head: bytes, label: int) -> int:

@@ -41,7 +41,7 @@ from microos._net.outbox import FrameQueue
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 
-SILENCE = 10.0
+IDLE_BEFORE_PROBE = 10.0
 """Seconds without incoming data after which a link is probed."""
 
 PROBE_WAIT = 5.0
@@ -55,7 +55,7 @@ HANDSHAKES_MAX = 2
 connections. One isn't enough, because the peer may have become busy right after it.
 """
 
-LATE = 1.0
+LATE_TIMER = 1.0
 """A timer that fires this many seconds late means that our own process was paused, so the peer's
 data may still be unread.
 """
@@ -97,7 +97,7 @@ class PeerLink:
         self.boot = hello.boot
         self.address = hello.address
         self.inbound = inbound
-        self.dialler = hello.boot if inbound else our_boot
+        self.dialer = hello.boot if inbound else our_boot
         self.outbox: FrameQueue | None = None
         """The peer's outbox, for as long as this connection is the active link."""
         self.received_bye = False
@@ -118,13 +118,13 @@ class PeerLink:
         self._control: deque[bytes] = deque()
         self._bye_reason = ""
         self._discards_input = False
-        self._cut = False
+        self._aborted = False
         self._on_silent = on_silent
         self._handshakes = 0
         """Handshakes that the peer has completed on other connections while this one is silent."""
         self._probes = 0
         self._probe_deadline: float | None = None
-        self._undo_timer: Callable[[], None] = do_nothing
+        self._cancel_timer: Callable[[], None] = do_nothing
 
     @property
     def is_clean(self) -> bool:
@@ -156,7 +156,7 @@ class PeerLink:
                 await self._read(frame, calls, malformed)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return False
-        return not self._cut
+        return not self._aborted
 
     async def _read(
         self,
@@ -269,18 +269,18 @@ class PeerLink:
         Writing inline saves the two event loop iterations that the writer task would need.
         """
         has_waiter = self.outbox is not None and self.outbox.on_drained is not None
-        if self._idle and self.stream.sends_at_once and not (self._awake.is_set() or has_waiter):
-            self._write_early()
+        if self._idle and self.stream.can_send_nowait and not (self._awake.is_set() or has_waiter):
+            self._write_inline()
             if not (self._unsent or self._must_flush or self.outbox):
                 return
         self._awake.set()
 
-    def _write_early(self) -> None:
+    def _write_inline(self) -> None:
         if self.outbox is None or self._unsent or self._control or self._bye_reason or self.ended:
             return
         data = self._unsent = b"".join(self.outbox.take(WRITE_MAX))
         self._unsent = data[self.stream.send_nowait(data) :]
-        self._must_flush = not self.stream.sends_at_once
+        self._must_flush = not self.stream.can_send_nowait
 
     def send_control(self, frame: bytes) -> None:
         """Queue a link message ahead of all other frames."""
@@ -310,16 +310,16 @@ class PeerLink:
         self._bye_reason = self._bye_reason or reason
         self._awake.set()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Reset the connection immediately."""
-        self._cut = self._discards_input = True
+        self._aborted = self._discards_input = True
         self.outbox = None
         self._scope.cancel()
 
     def finish(self) -> None:
         """Stop the timer and the writer once the reader has exited."""
         self.ended = True
-        self._undo_timer()
+        self._cancel_timer()
         self._awake.set()
 
     # Liveness.
@@ -346,14 +346,14 @@ class PeerLink:
             return
         now = self._clock.now()
         if self._probe_deadline is None:
-            if now < self._last_received + SILENCE:
-                self._set_timer(self._last_received + SILENCE)
+            if now < self._last_received + IDLE_BEFORE_PROBE:
+                self._set_timer(self._last_received + IDLE_BEFORE_PROBE)
             else:
                 self._probe(PROBE_WAIT)
-        elif now > self._probe_deadline + LATE:
+        elif now > self._probe_deadline + LATE_TIMER:
             self._probe(PROBE_WAIT)
         elif self._handshakes >= HANDSHAKES_MAX or self.stream.is_stalled():
-            self.cut()
+            self.abort()
         else:
             self._probe(PROBE_WAIT)
             self._on_silent(self)
@@ -367,5 +367,5 @@ class PeerLink:
         self._set_timer(self._probe_deadline)
 
     def _set_timer(self, deadline: float) -> None:
-        self._undo_timer()
-        self._undo_timer = self._clock.call_at(deadline, self._check_silence)
+        self._cancel_timer()
+        self._cancel_timer = self._clock.call_at(deadline, self._check_silence)

@@ -45,8 +45,8 @@ from microos._net.handshake import (
     Hello,
     LinkMessage,
     UseLink,
-    introduce,
-    is_valid_hello,
+    exchange_hellos,
+    is_valid_address,
     link_frame,
     unpack_first_bytes,
 )
@@ -65,12 +65,12 @@ HANDSHAKE_TIMEOUT = 2.0
 DIAL_TIMEOUT = 1.0
 """Timeout in seconds for a dial triggered by `send`."""
 
-MUTUAL = ("self", "other_cluster")
+MUTUAL_REJECTIONS = ("self", "other_cluster")
 """Rejection reasons that the dialer also detects from the acceptor's `Hello`. We send ours anyway,
 so that both nodes can report the problem.
 """
 
-PART_TIMEOUT = 1.0
+CLOSE_WAIT = 1.0
 """Seconds to wait for the peer to close a connection that didn't become a link."""
 
 HTTP_TIMEOUT = 0.1
@@ -124,7 +124,7 @@ class LinkManager:
     on_control: Callable[[ByteStream], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
     on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
-    sealer: TlsSessionFactory | None = None
+    tls_factory: TlsSessionFactory | None = None
 
     def __post_init__(self) -> None:
 
@@ -134,7 +134,7 @@ class LinkManager:
         self._handshakes: dict[HandshakeConnection, None] = {}
         """Inbound connections that are still in their handshake, oldest first."""
         self._live: dict[PeerLink, None] = {}
-        self._dialling = 0
+        self._dialing = 0
         self._leaving = False
         self._ended = trio.Event()
         self._sources: dict[str, float] = {}
@@ -195,9 +195,9 @@ class LinkManager:
                     peer.link.wake()
         except Exception as error:
             # Never propagate, because the caller may be the Raft driver or an application task.
-            self._fault(error)
+            self._report_error(error)
             if peer is not None and peer.link is not None:
-                peer.link.cut()
+                peer.link.abort()
         if taken < len(bodies):
             self.counters["links.drops"] += len(bodies) - taken
         return taken
@@ -230,12 +230,12 @@ class LinkManager:
         result = DialResult("timeout")
         if self._nursery is None or self._leaving or self._is_full():
             return DialResult("failed")
-        self._dialling += 1
+        self._dialing += 1
         try:
             with self.clock.timeout_at(self.clock.now() + timeout):
                 result = await self._connect(address, node_id)
         finally:
-            self._dialling -= 1
+            self._dialing -= 1
         self.counters["links.dialled" if result.outcome == "ok" else "links.dials_failed"] += 1
         return result
 
@@ -275,7 +275,7 @@ class LinkManager:
                 self._ended = trio.Event()
                 await self._ended.wait()
         for link in list(self._live):
-            link.cut()
+            link.abort()
 
     def is_linked(self, node_id: NodeId) -> bool:
         """Return whether there is a link to a node."""
@@ -323,7 +323,7 @@ class LinkManager:
                         self._drop_handshake()  # Free a descriptor for the next connection.
                         continue
                 else:
-                    self._fault(error)
+                    self._report_error(error)
                 await self.clock.sleep_until(self.clock.now() + ACCEPT_BACKOFF)
                 continue
             if self._leaving or self._is_full():
@@ -340,9 +340,9 @@ class LinkManager:
     def _drop_handshake(self) -> None:
         """Drop the oldest handshake from the source that has the most."""
         sources = Counter(connection.stream.peer.host for connection in self._handshakes)
-        [(crowd, _)] = sources.most_common(1)
+        [(busiest, _)] = sources.most_common(1)
         self.counters["links.crowded"] += 1
-        self._drop(next(c for c in self._handshakes if c.stream.peer.host == crowd))
+        self._drop(next(c for c in self._handshakes if c.stream.peer.host == busiest))
 
     async def _handle_accepted(self, connection: HandshakeConnection) -> None:
         """Serve an inbound connection, containing any exception to that connection."""
@@ -351,14 +351,14 @@ class LinkManager:
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # The peer closed it during the handshake.
         except Exception as error:
-            self._fault(error)
+            self._report_error(error)
         finally:
             self._drop(connection)
 
     async def _serve_accepted(self, connection: HandshakeConnection) -> None:
         """Perform the handshake, then serve the connection as a link or a control connection."""
-        flags, link, refused = 0, None, False
-        reply, wait = b"", PART_TIMEOUT
+        flags, link, rejected = 0, None, False
+        reply, wait = b"", CLOSE_WAIT
         source = connection.stream.peer
         with self.clock.timeout_at(self.clock.now() + HANDSHAKE_TIMEOUT) as scope:
             head = await connection.first_bytes()
@@ -367,22 +367,22 @@ class LinkManager:
                 self.counters["links.silent"] += 1
                 return
             try:
-                if self.sealer is not None and head.startswith(wire.TLS):
-                    await connection.start_tls(self.sealer.accept(), self.clock, head)
+                if self.tls_factory is not None and head.startswith(wire.TLS):
+                    await connection.start_tls(self.tls_factory.accept(), self.clock, head)
                     head = await connection.first_bytes()
                 flags = unpack_first_bytes(head, self.label)
                 if flags & wire.FLAG_ADMISSION and self.on_admission is not None:
                     reply = link_frame(await self.on_admission(connection))
                 else:
-                    self._require_seal(connection, flags)
+                    self._require_tls(connection, flags)
                 if not (reply or flags & wire.FLAG_CONTROL):
-                    link, reply = await self._answer_hello(connection)
+                    link, reply = await self._respond_to_hello(connection)
             except WrongClusterError:
                 self._foreign(source, "wrong_cluster")
                 reply = wire.pack_preface(self.label) + link_frame(Bye("cluster"))
             except DecryptionError as error:
                 self._foreign(source, error.reason)
-                refused = True  # On a TLS connection, an alert has already been sent.
+                rejected = True  # On a TLS connection, an alert has already been sent.
                 if error.reason == "plain":
                     reply = wire.pack_preface(self.label) + link_frame(Bye("plain"))
             except RemoteProtocolError:
@@ -395,20 +395,20 @@ class LinkManager:
         elif link is not None:
             self._handshakes.pop(connection, None)
             await self._serve(link)
-        elif reply or refused:
+        elif reply or rejected:
             await self._send_and_close(connection, reply, wait)
         elif flags & wire.FLAG_CONTROL:
             self._handshakes.pop(connection, None)
             await self._control(connection.stream)
 
-    def _require_seal(self, connection: HandshakeConnection, flags: int) -> None:
+    def _require_tls(self, connection: HandshakeConnection, flags: int) -> None:
         """Reject plaintext if the cluster has a secret, except for commands on the Unix socket.
 
         Raises:
             DecryptionError: If the connection isn't allowed.
         """
         is_control = bool(flags & wire.FLAG_CONTROL)
-        if self.sealer is None or (is_control and connection.stream.peer == LOCAL):
+        if self.tls_factory is None or (is_control and connection.stream.peer == LOCAL):
             return
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, found a plain connection", reason="plain")
@@ -416,7 +416,9 @@ class LinkManager:
             # Any member can mint a CLI certificate, and could then act as this node.
             raise DecryptionError("expected commands only on the Unix socket", reason="plain")
 
-    async def _answer_hello(self, connection: HandshakeConnection) -> tuple[PeerLink | None, bytes]:
+    async def _respond_to_hello(
+        self, connection: HandshakeConnection
+    ) -> tuple[PeerLink | None, bytes]:
         """Respond to a dialer's `Hello`.
 
         Returns:
@@ -426,17 +428,17 @@ class LinkManager:
         hello = await connection.message()
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, found {type(hello).__name__}")
-        objection = self._objection(hello, connection)
-        if objection and objection not in MUTUAL:
-            return None, preface + link_frame(Bye(objection))
+        rejection = self._rejection_reason(hello, connection)
+        if rejection and rejection not in MUTUAL_REJECTIONS:
+            return None, preface + link_frame(Bye(rejection))
         await connection.stream.send_all(preface + link_frame(self.me()))
-        answer = await connection.message()
-        if isinstance(answer, Bye):
+        response = await connection.message()
+        if isinstance(response, Bye):
             return None, b""  # The dialer was only probing the address.
-        if not isinstance(answer, UseLink):
-            raise RemoteProtocolError(f"expected Use or Bye, found {type(answer).__name__}")
-        if objection or self._leaving:
-            return None, link_frame(Bye(objection or "leave"))
+        if not isinstance(response, UseLink):
+            raise RemoteProtocolError(f"expected Use or Bye, found {type(response).__name__}")
+        if rejection or self._leaving:
+            return None, link_frame(Bye(rejection or "leave"))
         return self._link(connection, hello, inbound=True), b""
 
     async def _control(self, stream: ByteStream) -> None:
@@ -457,13 +459,13 @@ class LinkManager:
         peer = self._peer(node_id)
         if not peer.may_dial(address, self.clock.now()):
             return None
-        peer.is_dialling = True
+        peer.is_dialing = True
         self._nursery.start_soon(self._dial_for, peer, address)
         return peer
 
     async def _dial_for(self, peer: Peer, address: Address) -> None:
         result = await self.dial(address, peer.node_id, DIAL_TIMEOUT)
-        peer.is_dialling = False
+        peer.is_dialing = False
         if peer.link is not None:
             return
         if result.outcome != "ok":
@@ -485,15 +487,15 @@ class LinkManager:
         self._open[connection] = None
         is_kept = False
         try:
-            if self.sealer is not None:
-                await connection.start_tls(self.sealer.dial(), self.clock)
-            answer = await introduce(connection, self.label, self.me())
+            if self.tls_factory is not None:
+                await connection.start_tls(self.tls_factory.dial(), self.clock)
+            response = await exchange_hellos(connection, self.label, self.me())
             # There must be no checkpoint from here on, or another task could add a link between our
             # decision and `_link`.
-            if isinstance(answer, Bye):
-                return DialResult(f"rejected:{answer.reason}")
+            if isinstance(response, Bye):
+                return DialResult(f"rejected:{response.reason}")
             is_kept = self._nursery is not None
-            return self._decide(connection, answer, node_id)
+            return self._decide(connection, response, node_id)
         except TlsError:
             self._foreign(address, "unauthenticated")
             return DialResult("rejected:unauthenticated")
@@ -507,13 +509,13 @@ class LinkManager:
             if self._nursery is not None:
                 # Close gracefully, because a reset could overtake the TLS alert.
                 is_kept = True
-                self._nursery.start_soon(self._close_dialled, connection, b"")
+                self._nursery.start_soon(self._close_outbound, connection, b"")
             return DialResult(f"rejected:{error.reason}")
         except RemoteProtocolError:
             self._foreign(address, "foreign")
             return DialResult("rejected:foreign")
         except Exception as error:
-            self._fault(error)
+            self._report_error(error)
             return DialResult("failed")
         finally:
             if not is_kept:
@@ -524,12 +526,12 @@ class LinkManager:
     ) -> DialResult:
         """Promote an outbound connection to the link, or close it with `Bye`."""
         outcome, bye_reason = "ok", ""
-        objection = self._objection(hello, connection)
-        if not objection and node_id is not None and hello.node_id != node_id:
-            objection = "other"
+        rejection = self._rejection_reason(hello, connection)
+        if not rejection and node_id is not None and hello.node_id != node_id:
+            rejection = "other"
         peer = self._peers.get(hello.node_id)
-        if objection:
-            outcome, bye_reason = f"rejected:{objection}", objection
+        if rejection:
+            outcome, bye_reason = f"rejected:{rejection}", rejection
         elif self._leaving or self._nursery is None:
             bye_reason = "leave"
         elif peer is not None and peer.link is not None and peer.link.boot == hello.boot:
@@ -539,16 +541,16 @@ class LinkManager:
             pass  # `run` has exited, so the caller drops the connection.
         elif bye_reason:
             reply = link_frame(Bye(bye_reason))
-            self._nursery.start_soon(self._close_dialled, connection, reply)
+            self._nursery.start_soon(self._close_outbound, connection, reply)
         else:
             link = self._link(connection, hello, inbound=False)
             link.send_control(link_frame(UseLink()))
             self._nursery.start_soon(self._serve, link)
         return DialResult(outcome, hello.node_id, hello.boot)
 
-    async def _close_dialled(self, connection: HandshakeConnection, reply: bytes) -> None:
+    async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
         try:
-            await self._send_and_close(connection, reply, PART_TIMEOUT)
+            await self._send_and_close(connection, reply, CLOSE_WAIT)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
         finally:
@@ -556,30 +558,30 @@ class LinkManager:
 
     # Inbound and outbound connections.
 
-    def _objection(self, hello: Hello, connection: HandshakeConnection) -> str:
+    def _rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str:
         """Return the reason to reject a `Hello`, or "" to accept it."""
         me = self.me()
         if hello.label != me.label:
             self._foreign(connection.stream.peer, "wrong_cluster")
-            objection = "cluster"
+            rejection = "cluster"
         elif connection.certified_node is not None and (
             connection.certified_node != hello.node_id
             or hello.service not in ("", connection.certified_service)
         ):
             self._foreign(connection.stream.peer, "unauthenticated")
-            objection = "identity"
+            rejection = "identity"
         elif hello.node_id == me.node_id:
-            objection = "self"
+            rejection = "self"
             if hello.boot != me.boot:
                 # The peer measured its age first, so at most one of us sees the other as older.
                 self.on_note(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
-        elif not is_valid_hello(hello.address):
-            objection = "address"
+        elif not is_valid_address(hello.address):
+            rejection = "address"
         else:
-            objection = self.admit(hello, connection.certified_key)
-        if objection:
+            rejection = self.admit(hello, connection.certified_key)
+        if rejection:
             self.counters["links.rejected"] += 1
-        return objection
+        return rejection
 
     async def _send_and_close(
         self, connection: HandshakeConnection, reply: bytes, wait: float
@@ -621,24 +623,24 @@ class LinkManager:
         """Run a link's reader and writer until it closes."""
         if self._nursery is not None:  # None if `run` was cancelled before this task started.
             self._nursery.start_soon(self._write, link)
-        in_order = False
+        graceful = False
         try:
-            in_order = await link.read(
+            graceful = await link.read(
                 lambda channel, body: self._frame(link, channel, body),
                 lambda bodies: self._calls(link, bodies),
                 lambda: self._malformed(link),
             )
         except Exception as error:
-            self._fault(error)
+            self._report_error(error)
         finally:
             link.finish()
             del self._live[link]
             self._open.pop(link.connection, None)
             self._ended.set()
-            if not in_order:
+            if not graceful:
                 link.stream.abort()
         self._link_ended(link)
-        if in_order:
+        if graceful:
             await link.stream.aclose()
 
     async def _write(self, link: PeerLink) -> None:
@@ -646,8 +648,8 @@ class LinkManager:
         try:
             await link.write()
         except Exception as error:
-            self._fault(error)
-            link.cut()  # Otherwise the reader would keep a write-dead link alive.
+            self._report_error(error)
+            link.abort()  # Otherwise the reader would keep a write-dead link alive.
 
     def _frame(self, link: PeerLink, channel: Channel, body: bytes) -> None:
         """Deliver one frame.
@@ -703,7 +705,7 @@ class LinkManager:
 
     def _drop_outbox(self, peer: Peer) -> None:
         """Drop the frames queued for an unlinked peer, and forget it unless it is backing off."""
-        if peer.is_dialling:
+        if peer.is_dialing:
             return
         self.counters["links.drops"] += len(peer.outbox)
         peer.outbox.clear()
@@ -717,7 +719,7 @@ class LinkManager:
         connection.stream.abort()
 
     def _is_full(self) -> bool:
-        return len(self._open) + self._dialling >= limits.LINKS_MAX
+        return len(self._open) + self._dialing >= limits.LINKS_MAX
 
     # Errors.
 
@@ -745,7 +747,7 @@ class LinkManager:
             self._exhausted_until = now + FOREIGN_INTERVAL
             self.on_note(FilesExhausted())
 
-    def _fault(self, error: Exception) -> None:
+    def _report_error(self, error: Exception) -> None:
         self.counters["links.failures"] += 1
         self.on_error("links", error)
 

@@ -44,7 +44,7 @@ class LocalSocket:
                 self.socket = self._bind(path)
                 self._link(entry, path)
                 return
-        self.socket = self._bind(private_folder() / entry)
+        self.socket = self._bind(private_directory() / entry)
 
     def _bind(self, path: Path) -> socket.socket:
         path.unlink(missing_ok=True)  # Left behind by a killed process.
@@ -64,7 +64,7 @@ class LocalSocket:
     def _link(self, entry: str, path: Path) -> None:
         """Add a symlink for the CLI to discover. Without it, `--node` must give the path."""
         with suppress(OSError):
-            link = private_folder() / entry
+            link = private_directory() / entry
             link.unlink(missing_ok=True)
             link.symlink_to(path)
             self._files.append(link)
@@ -86,9 +86,15 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
     """
     if address:
         return [
-            path for folder in _folders() if (path := folder / _entry(cluster, address)).exists()
+            path
+            for directory in _private_directories()
+            if (path := directory / _entry(cluster, address)).exists()
         ]
-    found = [path for folder in _folders() for path in folder.glob(_entry(cluster, "*"))]
+    found = [
+        path
+        for directory in _private_directories()
+        for path in directory.glob(_entry(cluster, "*"))
+    ]
     port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
     return sorted(found, key=lambda path: (not path.name.endswith(port), _depth(path), path.name))
 
@@ -108,22 +114,22 @@ def _entry(cluster: str, address: str) -> str:
     return f"{label_hash(cluster):08x}-{address}"
 
 
-def private_folder() -> Path:
+def private_directory() -> Path:
     """Return the preferred directory that is private to this user, creating it if necessary."""
-    for folder in _candidates():
+    for directory in _candidates():
         with suppress(OSError):
-            folder.mkdir(mode=0o700, exist_ok=True)
-        if _is_private(folder):
-            return folder
+            directory.mkdir(mode=0o700, exist_ok=True)
+        if _is_private(directory):
+            return directory
     raise PermissionError(
         f"{_candidates()[-1]} cannot be created, or other users can enter it; "
         "remove it, or set XDG_RUNTIME_DIR to a folder of this user"
     )
 
 
-def _folders() -> list[Path]:
+def _private_directories() -> list[Path]:
     """Return the existing private directories, in order of preference."""
-    return [folder for folder in _candidates() if _is_private(folder)]
+    return [directory for directory in _candidates() if _is_private(directory)]
 
 
 def _candidates() -> list[Path]:
@@ -132,9 +138,9 @@ def _candidates() -> list[Path]:
     return [Path(runtime, "microos"), own] if runtime else [own]
 
 
-def _is_private(folder: Path) -> bool:
+def _is_private(directory: Path) -> bool:
     try:
-        found = folder.lstat()
+        found = directory.lstat()
     except OSError:
         return False
     is_open = found.st_mode & (stat.S_IRWXG | stat.S_IRWXO)

@@ -49,7 +49,7 @@ class ByteStream(Protocol):
             trio.ClosedResourceError: If it was closed locally.
         """
 
-    sends_at_once: bool
+    can_send_nowait: bool
     """Whether `send_nowait` is usable. If it is False after a call to `send_nowait`, the caller
     must flush with `send_all`, even if it has no more data.
     """

@@ -32,7 +32,7 @@ class Peer:
         self.outbox = FrameQueue()
         self.link: PeerLink | None = None
         self.spare: PeerLink | None = None
-        self.is_dialling = False
+        self.is_dialing = False
         self._failures = 0
         self._failed_at: Address | None = None
         self._retry_at = 0.0
@@ -44,7 +44,7 @@ class Peer:
     @property
     def is_idle(self) -> bool:
         """Whether the peer has no state except a backoff."""
-        return self.link is None and not self.is_dialling
+        return self.link is None and not self.is_dialing
 
     # Choosing the link.
 
@@ -59,15 +59,15 @@ class Peer:
             self._use(link)
         elif old.boot != link.boot:
             self.spare = None
-            old.cut()
+            old.abort()
             if spare is not None:
-                spare.cut()
+                spare.abort()
             self._use(link)
             return old
         elif old.inbound == link.inbound:
             self._use(link)
             old.retire()
-        elif link.dialler < old.dialler:
+        elif link.dialer < old.dialer:
             self._use(link)
             if old.inbound:
                 old.retire()
@@ -132,7 +132,7 @@ class Peer:
     def check(self) -> None:
         """Assert all invariants."""
         self.outbox.check()
-        assert self.link is not None or self.is_dialling or len(self.outbox) == 0
+        assert self.link is not None or self.is_dialing or len(self.outbox) == 0
         assert self.link is not None or self.spare is None
         if self.link is not None:
             assert self.link.node_id == self.node_id

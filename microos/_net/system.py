@@ -106,7 +106,7 @@ class SystemUdp:
 class SystemStream:
     """A TCP connection."""
 
-    sends_at_once = True
+    can_send_nowait = True
 
     def __init__(self, sock: socket.socket, peer: Address) -> None:
         sock.setblocking(False)
@@ -212,7 +212,7 @@ class SystemListener:
                 if not _is_own_user(sock):
                     sock.close()
                     continue
-            elif _is_surplus(sock.fileno()):
+            elif _exceeds_descriptor_budget(sock.fileno()):
                 sock.close()
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             close_in_children(sock, socket.socket.close)
@@ -328,7 +328,7 @@ def _is_usable(address: Address, family: int) -> bool:
     return True
 
 
-def _is_surplus(descriptor: int) -> bool:
+def _exceeds_descriptor_budget(descriptor: int) -> bool:
     """Return whether descriptors are running out, given that the lowest free one is always used."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_RESERVED

@@ -101,11 +101,11 @@ class TlsContext:
     def _new_contexts(self) -> dict[bool, ssl.SSLContext]:
         seeds = self._keyring.authorities()
         serial = int.from_bytes(self._entropy(SERIAL_BITS // 8), "big")
-        sealing = self._keyring.primary_id
+        key_id = self._keyring.primary_id
         uri = encrypt_uri(self._uri, self._keyring, self._entropy(12))
         secret = self._private or self._entropy(32)
         certificate, private = leaf_certificate(
-            seeds[sealing], sealing, uri, secret=secret, serial=serial
+            seeds[key_id], key_id, uri, secret=secret, serial=serial
         )
         trusted = b"".join(
             ca_certificate(seed, id).public_bytes(Encoding.DER) for id, seed in seeds.items()

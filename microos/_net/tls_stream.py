@@ -104,7 +104,7 @@ class TlsStream:
         self._stream = stream
         self._session = session
         self._clock = clock
-        self.sends_at_once = True
+        self.can_send_nowait = True
         self._unsent = b""
         """Ciphertext from `send_nowait` that the underlying stream didn't accept."""
         self._sending = False
@@ -130,19 +130,19 @@ class TlsStream:
         """Flush the ciphertext that `send_nowait` left over."""
         if self._unsent:
             await self._stream.send_all(self._unsent)
-        self._unsent, self.sends_at_once = b"", True
+        self._unsent, self.can_send_nowait = b"", True
 
     def send_nowait(self, data: bytes) -> int:
-        if self._closed or not self.sends_at_once:
+        if self._closed or not self.can_send_nowait:
             return 0
         part = data[:CHUNK]
         try:
             self._session.write(part)
         except RemoteProtocolError:
             return 0  # `send_all` will raise the error.
-        sealed = self._session.data_to_send()
-        self._unsent = sealed[self._stream.send_nowait(sealed) :]
-        self.sends_at_once = not self._unsent
+        ciphertext = self._session.data_to_send()
+        self._unsent = ciphertext[self._stream.send_nowait(ciphertext) :]
+        self.can_send_nowait = not self._unsent
         return len(part)
 
     async def receive_some(self, max_bytes: int) -> bytes:

@@ -154,20 +154,20 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
     _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
         raise RemoteProtocolError(f"expected protocol version {VERSION}, found {version}")
-    sealed = bool(flags & FLAG_ENCRYPTED)
-    if not sealed and _CRC.unpack_from(data, len(data) - 4)[0] != crc32(memoryview(data)[:-4]):
+    encrypted = bool(flags & FLAG_ENCRYPTED)
+    if not encrypted and _CRC.unpack_from(data, len(data) - 4)[0] != crc32(memoryview(data)[:-4]):
         raise RemoteProtocolError("expected an intact datagram, found a wrong checksum")
     if found != label:
         raise WrongClusterError(f"expected cluster label {label:08x}, found {found:08x}")
-    if sealed != (key != 0) or sender == 0:
+    if encrypted != (key != 0) or sender == 0:
         raise RemoteProtocolError(f"expected a sealed or plain datagram, found key id {key}")
     if keyring is None:
-        if sealed:
+        if encrypted:
             raise DecryptionError(
                 "expected a plain datagram, found a sealed one", reason="encrypted"
             )
         return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4])
-    if not sealed:
+    if not encrypted:
         raise DecryptionError("expected a sealed datagram, found a plain one", reason="plain")
     head, rest = data[: limits.DATAGRAM_HEADER], data[limits.DATAGRAM_HEADER :]
     payload = keyring.decrypt(key, BootId(sender), counter, head, rest)
@@ -219,7 +219,7 @@ class FrameReader:
         self._parts: list[bytes] = []
         """The chunks of the incomplete frame."""
         self._size = 0
-        self._wanted = limits.FRAME_HEADER
+        self._needed = limits.FRAME_HEADER
         """The number of bytes that must be buffered before parsing can make progress."""
 
     def feed(self, data: bytes) -> list[tuple[Channel, bytes]]:
@@ -230,12 +230,12 @@ class FrameReader:
         """
         self._parts.append(data)
         self._size += len(data)
-        if self._size < self._wanted:
+        if self._size < self._needed:
             return []
         data = b"".join(self._parts) if len(self._parts) > 1 else data
         frames: list[tuple[Channel, bytes]] = []
         start, size = 0, len(data)
-        self._wanted = limits.FRAME_HEADER
+        self._needed = limits.FRAME_HEADER
         while size - start >= limits.FRAME_HEADER:
             length, number, flags, _, check = _FRAME.unpack_from(data, start)
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
@@ -245,7 +245,7 @@ class FrameReader:
                 )
             end = start + limits.FRAME_HEADER + length
             if size < end:
-                self._wanted = end - start
+                self._needed = end - start
                 break
             body = data[start + limits.FRAME_HEADER : end]
             if crc32(body, crc32(data[start : start + 8])) != check:

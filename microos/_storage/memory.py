@@ -147,7 +147,7 @@ class MemoryHandle:
     """One process's `Disk`. Every operation fails after `crash`, `kill` or `close`."""
 
     def __init__(self, memory_disk: MemoryDisk, *, predecessor_ended: bool) -> None:
-        self._platter = memory_disk
+        self._memory_disk = memory_disk
         self.predecessor_ended = predecessor_ended
 
     async def open(self, name: str, *, create: bool = False) -> MemoryFile:
@@ -183,8 +183,8 @@ class MemoryHandle:
         memory_disk._unsynced.clear()
 
     async def close(self) -> None:
-        if self._platter._owner is self:
-            self._platter._owner = None
+        if self._memory_disk._owner is self:
+            self._memory_disk._owner = None
 
     @staticmethod
     def _change(memory_disk: MemoryDisk, name: str, change: _RenameOp | _RemoveOp) -> None:
@@ -197,18 +197,18 @@ class MemoryHandle:
         """Await the `before` hook, and return the disk if the process is still attached."""
         assert "/" not in name
         self._require_attached()
-        if self._platter.before is not None:
-            await self._platter.before(operation, name)
+        if self._memory_disk.before is not None:
+            await self._memory_disk.before(operation, name)
             self._require_attached()
-        return self._platter
+        return self._memory_disk
 
     def _require_attached(self) -> None:
-        if self._platter._owner is not self:
+        if self._memory_disk._owner is not self:
             raise OSError(errno.EBADF, "the disk was closed, or its process has ended")
 
     def _require_space(self, name: str, more: int = 0) -> None:
         """Raise ENOSPC if there is no space for `more` bytes."""
-        if self._platter.full or self._platter.used + more > self._platter.capacity:
+        if self._memory_disk.full or self._memory_disk.used + more > self._memory_disk.capacity:
             raise OSError(errno.ENOSPC, "no space left on the in-memory disk", name)
 
 

@@ -172,7 +172,7 @@ def encode_batch(records: Sequence[WalRecord], number: int, salt: int) -> bytes:
     return b"".join(parts)
 
 
-def check_of(batch: bytes) -> int:
+def batch_crc(batch: bytes) -> int:
     """Return the CRC of an encoded batch's first record, by which other records refer to it."""
     return int(_HEAD.unpack_from(batch)[1])
 

@@ -25,7 +25,7 @@ from microos._storage.records import (
     SegmentSeal,
     WalBatch,
     WalRecord,
-    check_of,
+    batch_crc,
     decode_header,
     encode_batch,
     read_segment,
@@ -183,8 +183,8 @@ def _read(
 
 
 def _check_owner(header: SegmentHeader, identity: DirectoryIdentity, name: str) -> None:
-    wanted = (identity.node_id, identity.cluster.ljust(16, b"\0"), identity.epoch)
-    if (header.node, header.cluster, header.epoch) != wanted:
+    expected = (identity.node_id, identity.cluster.ljust(16, b"\0"), identity.epoch)
+    if (header.node, header.cluster, header.epoch) != expected:
         raise StorageError(
             f"expected the log of node {identity.node_id} in cluster {identity.cluster.hex()} epoch "
             f"{identity.epoch}, found {name} of node {header.node} in cluster "
@@ -199,7 +199,7 @@ def _seal_crc(header: SegmentHeader, contents: SegmentContents) -> int | None:
     last = contents.batches[-1]
     if last.records[-1].kind != RecordKind.SEAL:
         return None
-    return check_of(encode_batch(last.records[-1:], last.number, header.salt))
+    return batch_crc(encode_batch(last.records[-1:], last.number, header.salt))
 
 
 class _LogState:
@@ -291,9 +291,9 @@ class _LogState:
         return RecoveredLog(hard_state, tuple(entries), mark, self._highest, tail)
 
 
-def _corruption_error(name: str, offset: int, wanted: str) -> CorruptionError:
+def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:
     return CorruptionError(
-        f"the log is damaged: expected {wanted} in {name} at {offset}, found other bytes; "
+        f"the log is damaged: expected {expected} in {name} at {offset}, found other bytes; "
         "nothing was removed; this member must be replaced",
         file=name,
         offset=offset,

@@ -129,7 +129,7 @@ async def write_snapshot(disk: Disk, mark: SnapshotMark, chunks: Iterable[bytes]
     """
     name = snapshot_name(mark)
     with wrap_os_errors(name):
-        await replace_file(disk, name, _joined(_pieces(mark, chunks)))
+        await replace_file(disk, name, _coalesce(_pieces(mark, chunks)))
     return name
 
 
@@ -194,22 +194,22 @@ def _pieces(mark: SnapshotMark, chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the file piece by piece, to avoid holding a second copy in memory."""
     head = _HEAD.pack(MAGIC, VERSION, HEAD_SIZE, 0, mark.index, 0)
     head += _CRC.pack(crc32(head))
-    whole = xxhash.xxh3_64(head)
+    file_hash = xxhash.xxh3_64(head)
     offset, count = len(head), 0
     yield head
     for payload in chain([encode(mark)], chunks):
         assert len(payload) <= CHUNK_MAX
         check = xxh3(payload, offset)
         piece = _CHUNK.pack(len(payload), count, check) + payload + bytes(-len(payload) % 8)
-        whole.update(piece)
+        file_hash.update(piece)
         offset += len(piece)
         count += 1
         yield piece
-    trailer = _TRAILER.pack(offset + TRAILER_SIZE, whole.intdigest(), DONE, count)
+    trailer = _TRAILER.pack(offset + TRAILER_SIZE, file_hash.intdigest(), DONE, count)
     yield trailer + _CRC.pack(crc32(trailer))
 
 
-def _joined(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Coalesce small pieces into writes of about `WRITE_BYTES`."""
     buffer = bytearray()
     for piece in pieces:
@@ -226,7 +226,7 @@ def _payloads(data: bytes, name: str) -> list[bytes]:
     trailer = data[end:-4]
     if data[-4:] != _CRC.pack(crc32(trailer)):
         raise _corruption_error(name, end, "an intact trailer")
-    size, whole, magic, count = _TRAILER.unpack(trailer)
+    size, file_hash, magic, count = _TRAILER.unpack(trailer)
     if magic != DONE or size != len(data):
         raise _corruption_error(name, end, f"a file of {size} bytes")
     found: list[bytes] = []
@@ -240,7 +240,7 @@ def _payloads(data: bytes, name: str) -> list[bytes]:
     if offset != end or len(found) != count:
         raise _corruption_error(name, end, f"{count} chunks up to the trailer")
     # The chunk checksums don't cover the padding.
-    if whole != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
+    if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
         raise _corruption_error(name, end, "the checksum of these chunks")
     return found
 
@@ -255,9 +255,9 @@ def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
     return payload if fits and found == number and xxh3(payload, offset) == check else None
 
 
-def _corruption_error(name: str, offset: int, wanted: str) -> CorruptionError:
+def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:
     return CorruptionError(
-        f"the snapshot is damaged: expected {wanted} in {name} at {offset}, found other bytes; "
+        f"the snapshot is damaged: expected {expected} in {name} at {offset}, found other bytes; "
         "the state must come from another member",
         file=name,
         offset=offset,

@@ -251,11 +251,11 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
         raise _unusable(path, error) from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        place = _place(lock)
-        _, _, last_place = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
+        fingerprint = _lock_fingerprint(lock)
+        _, _, last_fingerprint = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
         os.truncate(lock, 0)
-        os.pwrite(lock, f"{os.getpid()}\n".encode() + place, 0)
-        return lock, bool(place) and place == last_place and _is_unused(directory)
+        os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
+        return lock, bool(fingerprint) and fingerprint == last_fingerprint and _is_unused(directory)
     except BlockingIOError as error:
         holder = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")[0].decode("ascii", "replace")
         user = f"process {holder}" if holder else "another process"
@@ -281,7 +281,7 @@ def _is_unused(directory: int) -> bool:
     return True
 
 
-def _place(lock: int) -> bytes:
+def _lock_fingerprint(lock: int) -> bytes:
     """Identify this lock file uniquely until the next reboot, or return b"" without a boot ID.
 
     Acquiring the lock proves nothing about a process that has locked a copy of the file, or the

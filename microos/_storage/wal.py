@@ -50,7 +50,7 @@ from microos._storage.records import (
     RecordKind,
     SegmentSeal,
     WalRecord,
-    check_of,
+    batch_crc,
     decode_header,
     encode_batch,
     encode_header,
@@ -81,7 +81,7 @@ SEAL_SIZE = 32
 ENTRY_OVERHEAD = 48
 
 
-async def set_aside_older(disk: Disk, identity: DirectoryIdentity) -> None:
+async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
     """Rename the log and snapshots of an earlier cluster epoch to `epoch-<n>-…`.
 
     If this is interrupted, the next call resumes it, because the last segment keeps its name until
@@ -119,7 +119,7 @@ class WriteAheadLog:
         self._hard_state = HardState()
         self._written = HardState()
         """The hard state on disk. `_hard_state` may have a newer commit index."""
-        self._entries_refused = False
+        self._entries_dropped = False
         """Whether entries were lost to a full disk, so that later commit indexes may refer to
         them.
         """
@@ -184,7 +184,7 @@ class WriteAheadLog:
         except trio.WouldBlock:  # Avoid `acquire` when uncontended, because it always yields.
             await self._lock.acquire()
         try:
-            with self._final_errors():
+            with self._fail_permanently():
                 for group in _groups(batches):
                     await self._write(group)
         finally:
@@ -198,7 +198,7 @@ class WriteAheadLog:
                 is permanent.
         """
         async with self._lock:
-            with self._final_errors():
+            with self._fail_permanently():
                 if self._mark is None or mark.index > self._mark.index:
                     await self._append([WalRecord(RecordKind.MARK, encode(mark))], small=True)
                     self._mark = mark
@@ -212,7 +212,7 @@ class WriteAheadLog:
         """Flush the pending commit index if there is space, and close the log but not the disk."""
         async with self._lock:
             if self._file is not None and not self._failed and self._hard_state != self._written:
-                with suppress(StorageError), self._final_errors():
+                with suppress(StorageError), self._fail_permanently():
                     await self._append([], small=True)
             self._failed = self._failed or "it was closed"
             await self._close_file()
@@ -231,7 +231,7 @@ class WriteAheadLog:
         records = records_of(group)
         previous = self._hard_state
         current = hard_state_of(group, previous)
-        if self._entries_refused and not records:
+        if self._entries_dropped and not records:
             # The commit index may refer to entries that never reached the disk.
             current = HardState(current.term, current.vote, previous.commit)
         self._hard_state = current
@@ -242,9 +242,9 @@ class WriteAheadLog:
             await self._append(records, small=not records)
         except StorageError:
             self._hard_state = previous
-            self._entries_refused |= bool(records)
+            self._entries_dropped |= bool(records)
             raise
-        self._entries_refused &= not records
+        self._entries_dropped &= not records
         for batch in group:
             if batch.snapshot is not None:
                 self._mark = batch.snapshot
@@ -268,7 +268,7 @@ class WriteAheadLog:
         assert self._file is not None
         await self._file.write([batch], self._offset, sync=True)
         self._offset += len(batch)
-        self._last_crc = check_of(batch)
+        self._last_crc = batch_crc(batch)
         self._number += 1
         self._written = hard_state
 
@@ -279,7 +279,7 @@ class WriteAheadLog:
         assert len(data) <= SEAL_SIZE
         old, offset = self._file, self._offset
         assert old is not None
-        new = await self._prepare_segment(self._sequence + 1, check_of(data), room)
+        new = await self._prepare_segment(self._sequence + 1, batch_crc(data), room)
         await old.write([data], offset, sync=True)
         await self._use_segment(new)
         with suppress(OSError):
@@ -299,7 +299,7 @@ class WriteAheadLog:
             file = await write_temporary(self._disk, name, [header + batch], size)
         except OSError as error:
             raise storage_error(error, name) from error
-        return _PreparedSegment(sequence, file, salt_of(header), check_of(batch), end, size)
+        return _PreparedSegment(sequence, file, salt_of(header), batch_crc(batch), end, size)
 
     async def _use_segment(self, new: _PreparedSegment) -> None:
         name = segment_name(new.sequence)
@@ -316,7 +316,7 @@ class WriteAheadLog:
         return [s for s, _ in takewhile(lambda item: item[1] <= mark.index, older)]
 
     @contextmanager
-    def _final_errors(self) -> Iterator[None]:
+    def _fail_permanently(self) -> Iterator[None]:
         """Close the log permanently after any error in the block except `full`."""
         if self._failed:
             raise StorageError(
@@ -359,7 +359,7 @@ class WriteAheadLog:
         if tail is not None:
             data = segments[segment_name(tail.sequence)]
             self._file = await self._repair_tail(tail, data)
-            self._last_crc = check_of(data[tail.last_start : tail.end])
+            self._last_crc = batch_crc(data[tail.last_start : tail.end])
             self._sequence, self._salt, self._number = tail.sequence, tail.salt, tail.number
             self._offset, self._size = tail.end, tail.size
         # After a failed directory sync, a visible file name may not be durable.

@@ -89,7 +89,7 @@ class Gossip:
         now: float,
         wall_ms: int,
         remembered: MemberFile | None = None,
-        prover: AnnouncementSigner | None = None,
+        signer: AnnouncementSigner | None = None,
     ) -> None:
         """Start as the only known member.
 
@@ -113,7 +113,7 @@ class Gossip:
             now=now,
             wall_ms=wall_ms,
             remembered=remembered,
-            prover=prover,
+            signer=signer,
         )
         self._state = state
         self._prober = Prober(state)
@@ -151,7 +151,7 @@ class Gossip:
             RecordPart: self._pulls.on_record_part,
             StreamPing: self._prober.on_stream_ping,
             StreamAck: self._prober.on_stream_ack,
-            JoinRejection: self._exchange.on_refuse,
+            JoinRejection: self._exchange.on_join_rejection,
         }
         self._start(now)
 
@@ -161,7 +161,7 @@ class Gossip:
         """Handle a peer's message, or a driver result, for which `sender` may be None."""
         if isinstance(message, DialCompleted):
             self._detect_stall(now)
-            self._on_dialled(message, now)
+            self._on_dial_completed(message, now)
         elif isinstance(message, LinkClosed):
             self._detect_stall(now)
             self._on_link_lost(message, now)
@@ -204,7 +204,7 @@ class Gossip:
                 case DeadNotice():
                     self._updates.on_dead_notice(message, sender, now)
                 case _ if self._updates.accepts(message, sender):
-                    update = self._updates.without_leap(message, sender, now)
+                    update = self._updates.clamp_leap(message, sender, now)
                     self._updates.on_update(update, sender, now)
                 case _:
                     pass
@@ -232,7 +232,7 @@ class Gossip:
         return self._state.awareness.effective_score(self._state.now)
 
     @property
-    def misses_records(self) -> bool:
+    def is_fetching_records(self) -> bool:
         """Whether any member's record is still being fetched."""
         return self._pulls.is_busy
 
@@ -263,15 +263,15 @@ class Gossip:
         state = self._state
         if state.has_left:
             return
-        self._prober.end()
-        self._rejoiner.end()
+        self._prober.stop()
+        self._rejoiner.stop()
         state.timers.cancel(("full_sync", ""))
         state.table.move(state.me, state.me.incarnation + 1, MemberState.LEFT, now)
         state.reserve_incarnations()
-        state.spread(("member", state.me.node_id), state.own_announcement(), now)
+        state.broadcast(("member", state.me.node_id), state.own_announcement(), now)
         # Save the members, because the seeds may be gone by the time this node restarts.
         state.save()
-        self._leaving.begin(now)
+        self._leaving.start(now)
 
     def announce(self, record: bytes, now: float) -> None:
         """Replace this node's record and disseminate it to all members.
@@ -285,7 +285,7 @@ class Gossip:
                 "are allowed; announce fewer or smaller services",
                 reason="size",
             )
-        hash = record_hash(record, self._state.prover)
+        hash = record_hash(record, self._state.signer)
         if hash == self._state.me.body_hash and record == self._state.me.body:
             return
         self._state.table.set_record(self._state.me, bytes(record), hash)
@@ -321,9 +321,9 @@ class Gossip:
         if body == old:
             return
         update = self._state.signed(UserState(self._state.me.boot, kind, version + 1, bytes(body)))
-        self._state.me.states[kind] = (update.version, update.body, update.proof)
+        self._state.me.states[kind] = (update.version, update.body, update.signature)
         self._state.table.changed(self._state.me)
-        self._state.spread(("state", self._state.me.node_id, str(kind)), update, now)
+        self._state.broadcast(("state", self._state.me.node_id, str(kind)), update, now)
 
     def set_cluster(self, hash: int, now: float) -> None:
         """Set the 32-bit hash of the cluster ID, or 0 if the ID isn't known yet."""
@@ -363,25 +363,25 @@ class Gossip:
         """Return the seeds at which no live member is known, with each one's last join outcome."""
         state = self._state
         return {
-            address: state.answers.get(address, NO_RESPONSE)
+            address: state.join_outcomes.get(address, NO_RESPONSE)
             for address in state.seeds
             if not state.others_at(address)
         }
 
-    def _on_dialled(self, result: DialCompleted, now: float) -> None:
+    def _on_dial_completed(self, result: DialCompleted, now: float) -> None:
         address = result.address
         for purpose in ("join", "probe", "evidence"):
-            self._state.dialling.pop((address, purpose), None)
+            self._state.dialing.pop((address, purpose), None)
         joining = address in self._state.joining
         self._state.joining.pop(address, None)
         if joining:
-            self._state.save_answer(address, JoinOutcome(result.outcome, result.node_id))
+            self._state.record_join_outcome(address, JoinOutcome(result.outcome, result.node_id))
         match result.outcome:
             case "ok":
                 self._on_dial_ok(result, joining, now)
             case "refused" | "reset":
                 for entry in self._state.others_at(address):
-                    self._prober.refusal(entry, now)
+                    self._prober.connection_refused(entry, now)
             case "timeout":
                 for entry in self._state.others_at(address):
                     self._prober.dial_timed_out(entry, now)
@@ -408,10 +408,10 @@ class Gossip:
                 self._prober.drop_evidence(entry.node_id)
                 joining = True
             else:
-                self._prober.refusal(entry, now)
+                self._prober.connection_refused(entry, now)
         peer = self._state.table.entries.get(node)
-        if joining or peer is None or not peer.present:
-            self._exchange.push_pull(node, wants=True)
+        if joining or peer is None or not peer.is_live:
+            self._exchange.push_pull(node, needs_reply=True)
 
     def _on_link_lost(self, lost: LinkClosed, now: float) -> None:
         if self._state.linked.get(lost.node_id) == lost.boot:
@@ -427,7 +427,7 @@ class Gossip:
         if entry is None or sender.boot in self._state.foreign:
             return
         entry.heard_at = now
-        if not entry.present:
+        if not entry.is_live:
             if now - entry.notified_at >= NOTICE_INTERVAL:
                 entry.notified_at = now
                 notice = DeadNotice(entry.incarnation, int(entry.state))
@@ -447,13 +447,13 @@ class Gossip:
         if gap <= STALL_RATIO * interval:
             return
         self._state.awareness.add_lateness(gap, now)
-        self._prober.void()
+        self._prober.discard_all()
         for node, suspicion in self._state.suspicions.items():
             suspicion.shift(gap)
             self._state.timers.set(("suspect", node), max(now, suspicion.deadline))
         self._state.timers.postpone_overdue(now)
         if not self._state.has_left:
-            self._prober.begin(now, at_once=True)
+            self._prober.start(now, immediately=True)
         self._state.settle_until = now + interval
         # An ack for a ping sent after the stall ends the settling period early, because it is
         # queued in the socket behind everything that arrived during the stall.
@@ -461,8 +461,8 @@ class Gossip:
         self._state.out.note(diagnostics.GossipStalled(gap))
 
     def _start(self, now: float) -> None:
-        self._prober.begin(now)
-        self._rejoiner.begin(now)
+        self._prober.start(now)
+        self._rejoiner.start(now)
         self._exchange.schedule_full_sync(now)
 
     def check(self) -> None:
@@ -475,7 +475,7 @@ class Gossip:
         assert self._state.me.incarnation <= self._state.reserved
         assert self._state.table.entries[self._state.me.node_id] is self._state.me
         suspects = [
-            e.node_id for e in self._state.table.present() if e.state is MemberState.SUSPECT
+            e.node_id for e in self._state.table.is_live() if e.state is MemberState.SUSPECT
         ]
         assert sorted(suspects) == sorted(self._state.suspicions)
         for node, suspicion in self._state.suspicions.items():
@@ -485,7 +485,7 @@ class Gossip:
         self._pulls.check()
         for entry in self._state.table.entries.values():
             assert entry.incarnation >= 0
-            gone = not entry.present and entry is not self._state.me
+            gone = not entry.is_live and entry is not self._state.me
             assert gone == (self._state.timers.due_at(("forget", entry.node_id)) is not None)
 
 

@@ -33,7 +33,7 @@ class FailureEvidence(msgspec.Struct):
     """The number of refused connections that justifies an accusation."""
     opened: float
     """When the investigation started. A new one may replace it after one probe interval."""
-    refusals: int = 0
+    refused_count: int = 0
     last: float = float("-inf")
     """When the last counted connection was refused."""
     timeouts: int = 0
@@ -42,9 +42,9 @@ class FailureEvidence(msgspec.Struct):
         """Count a refused connection, and return whether there is enough evidence to accuse."""
         # The second dial is due exactly SPACING after the first, so allow for rounding.
         if now - self.last >= SPACING * 0.999:
-            self.refusals += 1
+            self.refused_count += 1
             self.last = now
-        return self.refusals >= self.needed
+        return self.refused_count >= self.needed
 
     def timed_out(self) -> float | None:
         """Count a timeout, and return the seconds until the next dial, or None to give up."""

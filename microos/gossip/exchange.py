@@ -57,12 +57,13 @@ class StateExchange:
         self._notified: dict[NodeId, tuple[int, float]] = {}
         """Members notified that a peer lists them as dead, with the incarnation and the time."""
 
-    def push_pull(self, node_id: NodeId, *, wants: bool) -> None:
+    def push_pull(self, node_id: NodeId, *, needs_reply: bool) -> None:
         join = self._state.table.size == 1
         everything = (e for e in self._state.table.entries.values() if e is not self._state.me)
         for number, page in enumerate(self._pages(everything, own_first=True)):
             self._state.out.stream(
-                node_id, PushPull(self._state.cluster, join, wants and number == 0, records=page)
+                node_id,
+                PushPull(self._state.cluster, join, needs_reply and number == 0, records=page),
             )
 
     def on_push_pull(
@@ -88,19 +89,19 @@ class StateExchange:
                     self._prober.investigate(holder, 2, now)
                 return
         self._merge(push.records, sender, node_id, now)
-        if push.wants:
-            self.push_pull(node_id, wants=False)
+        if push.needs_reply:
+            self.push_pull(node_id, needs_reply=False)
 
-    def on_refuse(
-        self, refuse: JoinRejection, sender: GossipSender, node_id: NodeId, now: float
+    def on_join_rejection(
+        self, rejection: JoinRejection, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        holder = Address(refuse.host, refuse.port) if refuse.host else None
-        answer = JoinOutcome(f"rejected:{refuse.reason}", node_id, holder)
-        for address, before in list(self._state.answers.items()):
+        holder = Address(rejection.host, rejection.port) if rejection.host else None
+        outcome = JoinOutcome(f"rejected:{rejection.reason}", node_id, holder)
+        for address, before in list(self._state.join_outcomes.items()):
             if before.node_id == node_id:
-                self._state.save_answer(address, answer)
+                self._state.record_join_outcome(address, outcome)
         source = self._state.cluster_from
-        if refuse.reason == "other_cluster" and source is not None:
+        if rejection.reason == "other_cluster" and source is not None:
             entry = self._state.table.entries.get(source)
             if source == node_id or entry is None or entry.state is not MemberState.ALIVE:
                 # The member from which we adopted the cluster was faulty or has exited.
@@ -114,16 +115,16 @@ class StateExchange:
         ours = self._state.table.digest.buckets
         mask = sum(1 << k for k, hash in enumerate(theirs.hashes) if hash != ours[k])
         if mask and self._state.repairs.serve(now):
-            self._send_records(node_id, mask, wants=True)
+            self._send_records(node_id, mask, needs_reply=True)
 
-    def _send_records(self, node_id: NodeId, mask: int, *, wants: bool) -> None:
+    def _send_records(self, node_id: NodeId, mask: int, *, needs_reply: bool) -> None:
         entries = (
             e for e in self._state.table.entries.values() if mask >> bucket_of(e.node_id) & 1
         )
         for number, page in enumerate(self._pages(entries, own_first=False)):
             self._state.out.stream(
                 node_id,
-                BucketRecords(self._state.cluster, mask, wants and number == 0, records=page),
+                BucketRecords(self._state.cluster, mask, needs_reply and number == 0, records=page),
             )
 
     def on_bucket_records(
@@ -135,8 +136,8 @@ class StateExchange:
         self._merge(part.records, sender, node_id, now)
         if self._state.changes > before:
             self._state.out.note(diagnostics.DigestRepaired(self._state.changes - before))
-        if part.wants:
-            self._send_records(node_id, part.mask, wants=False)
+        if part.needs_reply:
+            self._send_records(node_id, part.mask, needs_reply=False)
 
     def _pages(self, entries: Iterable[MemberEntry], *, own_first: bool) -> Iterator[list[Record]]:
         head: list[Record] = list(self._records_of(self._state.me)) if own_first else []
@@ -191,8 +192,8 @@ class StateExchange:
     ) -> None:
         """Apply the records from a peer's table, verifying any deaths that are news to us."""
         disputed: list[DeadUpdate] = []
-        for received in filter(self._updates.is_proven, records):
-            record = self._updates.without_leap(received, sender, now)
+        for received in filter(self._updates.is_authentic, records):
+            record = self._updates.clamp_leap(received, sender, now)
             if isinstance(record, DeadUpdate) and self._disputes(record):
                 disputed.append(record)
             else:
@@ -205,7 +206,7 @@ class StateExchange:
         return (
             entry is not None
             and entry is not self._state.me
-            and entry.present
+            and entry.is_live
             and entry.overridden_by(record.incarnation, MemberState.DEAD)
         )
 
@@ -238,7 +239,7 @@ class StateExchange:
 
     def on_merge(self, node_id: NodeId, now: float) -> None:
         entry = self._state.table.entries.get(node_id)
-        if entry is not None and entry.present and not self._state.has_left:
+        if entry is not None and entry.is_live and not self._state.has_left:
             self._state.send_buckets(entry.node_id)
 
     def _verify_death(self, record: DeadUpdate, node_id: NodeId, now: float) -> None:
@@ -254,7 +255,7 @@ class StateExchange:
 
     def on_full_sync(self, _: object, now: float) -> None:
         for entry in self._state.pick(1, lambda entry: entry.state is MemberState.ALIVE):
-            self.push_pull(entry.node_id, wants=True)
+            self.push_pull(entry.node_id, needs_reply=True)
         self.schedule_full_sync(now)
 
     def schedule_full_sync(self, now: float) -> None:

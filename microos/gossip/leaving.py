@@ -27,10 +27,10 @@ class GracefulLeave:
         self._pings: dict[int, BootId] | None = None
         """The target of each announcing ping by sequence number, or None unless we are leaving."""
         self._acks: dict[BootId, None] = {}
-        self._wanted = 0
+        self._needed = 0
         self._until = inf
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Announce the departure to up to three live members, and to some that have left.
 
         The latter matters when the whole cluster shuts down, because they may still be waiting for
@@ -39,7 +39,7 @@ class GracefulLeave:
         peers = self._state.pick(3, lambda entry: entry.state is MemberState.ALIVE)
         self._pings = {}
         self._acks = {}
-        self._wanted = len(peers)
+        self._needed = len(peers)
         self._until = now + self._state.settings.leave_timeout
         state = self._state
         left = [
@@ -86,7 +86,7 @@ class GracefulLeave:
         if self._pings is None or self._pings.get(seq) != boot:
             return
         self._acks[boot] = None
-        if len(self._acks) >= self._wanted:
+        if len(self._acks) >= self._needed:
             self._done()
 
     def _done(self) -> None:

@@ -165,7 +165,7 @@ class MemberEntry(msgspec.Struct, eq=False):
     body: bytes = b""
     body_hash: int = 0
     """Hash of `body`, which differs from `announced_hash` while the record is being fetched."""
-    proof: bytes = b""
+    signature: bytes = b""
     """The signature of the member's latest announcement."""
     states: dict[int, tuple[int, bytes, bytes]] = msgspec.field(default_factory=dict)
     """User states, mapping each kind to (version, body, signature)."""
@@ -180,12 +180,12 @@ class MemberEntry(msgspec.Struct, eq=False):
     """When a third party last increased one of the member's numbers by a leap."""
     heard_at: float = float("-inf")
     """When this node last received a message from the member, or else first learned of it."""
-    share: int = 0
+    digest_hash: int = 0
     """The member's contribution to the digest, or 0 if it is excluded."""
     view: GossipMember | None = None
 
     @property
-    def present(self) -> bool:
+    def is_live(self) -> bool:
         """Whether the member is alive or suspect."""
         return self.state <= MemberState.SUSPECT
 
@@ -224,23 +224,23 @@ class GossipTable:
             self.boots[entry.boot] = entry
         self.identify(entry, entry.name, entry.address)
         self.dead += entry.state is MemberState.DEAD
-        if entry.present:
+        if entry.is_live:
             insort(self.ring, _ring_position(entry.node_id))
         self.changed(entry)
 
     def move(self, entry: MemberEntry, incarnation: int, state: MemberState, now: float) -> None:
         """Advance `entry` to a newer incarnation and state."""
         assert entry.overridden_by(incarnation, state)
-        was_present = entry.present
+        was_live = entry.is_live
         self.dead -= entry.state is MemberState.DEAD
         if entry.state is not state:
             entry.since = now
         entry.incarnation, entry.state = Incarnation(incarnation), state
         entry.expiring = False
         self.dead += entry.state is MemberState.DEAD
-        if was_present and not entry.present:
+        if was_live and not entry.is_live:
             del self.ring[bisect_left(self.ring, _ring_position(entry.node_id))]
-        elif entry.present and not was_present:
+        elif entry.is_live and not was_live:
             insort(self.ring, _ring_position(entry.node_id))
         self.changed(entry)
 
@@ -277,9 +277,9 @@ class GossipTable:
     def changed(self, entry: MemberEntry) -> None:
         """Update the digest and invalidate the cached snapshot after `entry` has changed."""
         self.invalidate(entry)
-        share = _share(entry)
-        self.digest.replace(entry.node_id, entry.share, share)
-        entry.share = share
+        digest_hash = _digest_hash(entry)
+        self.digest.replace(entry.node_id, entry.digest_hash, digest_hash)
+        entry.digest_hash = digest_hash
 
     def invalidate(self, entry: MemberEntry) -> None:
         """Invalidate the cached snapshot after a change that doesn't affect the digest."""
@@ -288,8 +288,8 @@ class GossipTable:
 
     def remove(self, entry: MemberEntry) -> None:
         """Remove a member that is dead or has left."""
-        assert not entry.present
-        self.digest.replace(entry.node_id, entry.share, 0)
+        assert not entry.is_live
+        self.digest.replace(entry.node_id, entry.digest_hash, 0)
         self.dead -= entry.state is MemberState.DEAD
         if self.boots.get(entry.boot) is entry:
             del self.boots[entry.boot]
@@ -304,19 +304,19 @@ class GossipTable:
             self._members = tuple(_view(self.entries[node_id]) for node_id in sorted(self.entries))
         return self._members
 
-    def present(self) -> Iterator[MemberEntry]:
+    def is_live(self) -> Iterator[MemberEntry]:
         """Yield alive and suspect members, including this node, in ring order."""
         for _, node_id in self.ring:
             yield self.entries[node_id]
 
     def at_address(self, address: Address) -> list[MemberEntry]:
         """Return the alive and suspect members that listen at `address`."""
-        return [entry for entry in self._index.get(address, {}).values() if entry.present]
+        return [entry for entry in self._index.get(address, {}).values() if entry.is_live]
 
     def with_name(self, name: str, other_than: NodeId) -> MemberEntry | None:
         """Return a live member called `name`, ignoring `other_than`."""
         for entry in self._index.get(name, {}).values():
-            if entry.present and entry.node_id != other_than:
+            if entry.is_live and entry.node_id != other_than:
                 return entry
         return None
 
@@ -337,14 +337,14 @@ class GossipTable:
         fresh = TableDigest()
         for entry in self.entries.values():
             assert entry.content_incarnation <= entry.incarnation
-            assert entry.share == _share(entry)
-            assert not entry.expiring or not entry.present
-            fresh.replace(entry.node_id, 0, entry.share)
+            assert entry.digest_hash == _digest_hash(entry)
+            assert not entry.expiring or not entry.is_live
+            fresh.replace(entry.node_id, 0, entry.digest_hash)
         assert fresh.buckets == self.digest.buckets
         assert fresh.total == self.digest.total
         assert fresh.count == self.digest.count
         assert self.ring == sorted(
-            _ring_position(e.node_id) for e in self.entries.values() if e.present
+            _ring_position(e.node_id) for e in self.entries.values() if e.is_live
         )
         assert self.dead == sum(e.state is MemberState.DEAD for e in self.entries.values())
         for boot, entry in self.boots.items():
@@ -361,12 +361,12 @@ def _ring_position(node_id: NodeId) -> tuple[int, NodeId]:
     return u64(node_id.encode()), node_id
 
 
-def _share(entry: MemberEntry) -> int:
+def _digest_hash(entry: MemberEntry) -> int:
     # Suspicions are left out of the digest because their timers are local. For tombstones, only the
     # incarnation and state are hashed, since their content isn't worth repairing.
     if entry.expiring:
         return 0
-    if not entry.present:
+    if not entry.is_live:
         return member_hash((entry.node_id, entry.incarnation, int(entry.state)))
     return member_hash(
         (

@@ -40,7 +40,7 @@ U32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 U64 = Annotated[int, Meta(ge=0)]
 """MessagePack has no larger integers, so no upper bound is needed."""
 
-Proof = Annotated[bytes, Meta(max_length=64)]
+Signature = Annotated[bytes, Meta(max_length=64)]
 """A member's signature on its own announcement; see `state.AnnouncementSigner`."""
 
 Counter = Annotated[Incarnation, Meta(ge=0, le=2**62)]
@@ -50,7 +50,7 @@ Node = Annotated[NodeId, Meta(min_length=1, max_length=32)]
 Boot = Annotated[BootId, Meta(ge=0)]
 Name = Annotated[str, Meta(max_length=limits.NAME_LENGTH)]
 Host = Annotated[str, Meta(max_length=255)]
-Text = Annotated[str, Meta(max_length=255)]
+LabelString = Annotated[str, Meta(max_length=255)]
 Age = Annotated[float, Meta(ge=0.0, le=1e9)]
 """An age in seconds. The bounds also exclude NaN."""
 
@@ -127,13 +127,13 @@ class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
     name: Name
     host: Host
     port: U16
-    labels: Annotated[dict[Text, Text], Meta(max_length=64)]
+    labels: Annotated[dict[LabelString, LabelString], Meta(max_length=64)]
     record_hash: U64
     """Hash of the member's record, or 0 if it has none."""
     record_size: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]
-    brief: Annotated[bytes, Meta(max_length=limits.BRIEF_MAX)]
+    inline_record: Annotated[bytes, Meta(max_length=limits.BRIEF_MAX)]
     """The record itself if it is small enough to inline, or else empty."""
-    proof: Proof = b""
+    signature: Signature = b""
 
     @property
     def address(self) -> Address:
@@ -187,7 +187,7 @@ class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     kind: Kind
     version: U64
     body: Annotated[bytes, Meta(max_length=limits.USER_STATE_MAX)]
-    proof: Proof = b""
+    signature: Signature = b""
 
 
 class DeadNotice(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
@@ -216,7 +216,7 @@ class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=32):
     cluster: U32
     join: bool
     """Whether the sender isn't a member yet and is asking to join."""
-    wants: bool
+    needs_reply: bool
     """Whether the receiver should respond with its own table."""
     records: Records
 
@@ -233,7 +233,7 @@ class BucketRecords(msgspec.Struct, frozen=True, array_like=True, tag=34):
 
     cluster: U32
     mask: U16
-    wants: bool
+    needs_reply: bool
     """Whether the receiver should respond with its own records for these buckets."""
     records: Records
 

@@ -84,7 +84,7 @@ class PendingProbe(msgspec.Struct):
     node_id: NodeId
     boot: BootId
     address: Address
-    aim: ProbePurpose
+    purpose: ProbePurpose
     verdict_at: float
     asked: dict[BootId, None] = msgspec.field(default_factory=dict)
     """Relays that were asked to probe the target."""
@@ -99,7 +99,7 @@ class RelayedProbe(msgspec.Struct):
 
     seq: int
     """The sequence number of the requester's own probe."""
-    asker: Address
+    requester: Address
     target: BootId
 
 
@@ -114,9 +114,9 @@ class ProbeSchedule:
 
     def added(self, node_id: NodeId) -> None:
         """Insert a new member at a random position in the rotation."""
-        place = self._random.randrange(len(self._rotation) + 1)
-        self._rotation.insert(place, node_id)
-        if place < self._position:
+        position = self._random.randrange(len(self._rotation) + 1)
+        self._rotation.insert(position, node_id)
+        if position < self._position:
             self._position += 1
 
     def next(

@@ -92,7 +92,7 @@ class Prober:
         target = self._next_target(monitored)
         if target is None and self.schedule.is_over:
             me = self._state.me
-            self.schedule.refill([e.node_id for e in self._state.table.present() if e is not me])
+            self.schedule.refill([e.node_id for e in self._state.table.is_live() if e is not me])
             target = self._next_target(monitored)
         if target is not None:
             self.probe(self._state.table.entries[target], ProbePurpose.PERIODIC, now)
@@ -100,7 +100,7 @@ class Prober:
     def _next_target(self, monitored: list[NodeId]) -> NodeId | None:
         def usable(node_id: NodeId) -> bool:
             entry = self._state.table.entries.get(node_id)
-            return entry is not None and entry.present and node_id not in self.probing
+            return entry is not None and entry.is_live and node_id not in self.probing
 
         return self.schedule.next(monitored, self._state.table.size, usable)
 
@@ -111,12 +111,12 @@ class Prober:
                 self._state.out.stream(node_id, StreamPing(0))
         self.monitor_links = monitored
 
-    def probe(self, entry: MemberEntry, aim: ProbePurpose, now: float) -> None:
+    def probe(self, entry: MemberEntry, purpose: ProbePurpose, now: float) -> None:
         """Probe a member, or upgrade the purpose of its pending probe."""
         assert entry is not self._state.me
-        if (under_way := self.probing.get(entry.node_id)) is not None:
-            probe = self.probes[under_way]
-            probe.aim = max(probe.aim, aim)
+        if (pending := self.probing.get(entry.node_id)) is not None:
+            probe = self.probes[pending]
+            probe.purpose = max(probe.purpose, purpose)
             return
         factor = self._state.awareness.effective_score(now) + 1
         round_trips = self.round_trips.get(entry.boot)
@@ -125,7 +125,7 @@ class Prober:
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
         self.probes[seq] = PendingProbe(
-            seq, entry.node_id, entry.boot, entry.address, aim, verdict_at
+            seq, entry.node_id, entry.boot, entry.address, purpose, verdict_at
         )
         self.probing[entry.node_id] = seq
         put_bounded(self.pinged, seq, (entry.boot, now))
@@ -202,9 +202,9 @@ class Prober:
             relay = self._state.table.boots.get(boot)
             if relay is not None and relay.state is MemberState.ALIVE:
                 self.probe(relay, ProbePurpose.VERIFY, now)
-        if entry is None or not entry.present or entry.boot != probe.boot:
+        if entry is None or not entry.is_live or entry.boot != probe.boot:
             return
-        if probe.aim is ProbePurpose.CONFIRM and entry.state is MemberState.SUSPECT:
+        if probe.purpose is ProbePurpose.CONFIRM and entry.state is MemberState.SUSPECT:
             self.handler.declare_dead(entry, EvidenceKind.SILENCE, now)
         else:
             self.handler.accuse(
@@ -238,7 +238,7 @@ class Prober:
             self.round_trips[sender.boot].add(now - pinged[1])
         if (relay := self.relays.get(ack.seq)) is not None and relay.target == sender.boot:
             self._end_relay(ack.seq)
-            self._send_ack(relay.seq, relay.asker, now)
+            self._send_ack(relay.seq, relay.requester, now)
         # Only the probed process itself, or a relay that we asked, can complete a probe.
         probe = self.probes.get(ack.seq)
         if probe is None or (sender.boot != probe.boot and sender.boot not in probe.asked):
@@ -250,7 +250,7 @@ class Prober:
                 self._state.settle_until = -inf
         subject = self._state.table.entries.get(probe.node_id)
         if subject is not None and subject.boot == probe.boot:
-            if probe.aim is ProbePurpose.CONFIRM and subject.state is MemberState.SUSPECT:
+            if probe.purpose is ProbePurpose.CONFIRM and subject.state is MemberState.SUSPECT:
                 notice = DeadNotice(subject.incarnation, int(MemberState.DEAD))
                 self._state.out.send(subject.address, notice)
             self.responded(subject, streamed=False)
@@ -279,7 +279,7 @@ class Prober:
         if probe is not None and sender.address == probe.address and other is not None:
             subject = self._state.table.entries.get(probe.node_id)
             if subject is not None and other is not subject and subject.boot == probe.boot:
-                self.refusal(subject, now)
+                self.connection_refused(subject, now)
 
     def on_ping_req(self, request: PingReq, sender: GossipSender, now: float) -> None:
         if len(self.relays) >= RELAYS_MAX:
@@ -293,7 +293,7 @@ class Prober:
 
     def on_relay(self, seq: int, now: float) -> None:
         relay = self.relays.pop(seq)
-        self._state.out.send(relay.asker, PingNack(relay.seq, NackReason.SILENCE))
+        self._state.out.send(relay.requester, PingNack(relay.seq, NackReason.SILENCE))
 
     def _end_relay(self, seq: int) -> None:
         del self.relays[seq]
@@ -335,25 +335,29 @@ class Prober:
         self._state.timers.cancel(("verdict", seq))
         return probe
 
-    def begin(self, now: float, *, at_once: bool = False) -> None:
+    def start(self, now: float, *, immediately: bool = False) -> None:
         """Schedule the first period at a random time, so that nodes don't probe in lockstep."""
-        wait = 0.0 if at_once else self._state.settings.probe_interval * self._state.random.random()
+        wait = (
+            0.0
+            if immediately
+            else self._state.settings.probe_interval * self._state.random.random()
+        )
         self._state.timers.set(("period", ""), now + wait)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop probing, but finish the indirect probes for other nodes."""
         self._state.timers.cancel(("period", ""))
-        self._void_probes()
+        self._discard_probes()
 
-    def void(self) -> None:
+    def discard_all(self) -> None:
         """Discard all probes and relays after a stall, which has made their timeouts
         meaningless.
         """
-        self._void_probes()
+        self._discard_probes()
         for seq in list(self.relays):
             self._end_relay(seq)
 
-    def _void_probes(self) -> None:
+    def _discard_probes(self) -> None:
         for seq in list(self.probes):
             self.end_probe(seq)
         for node_id in list(self.investigations):
@@ -365,13 +369,13 @@ class Prober:
         assert self.probing == {probe.node_id: seq for seq, probe in self.probes.items()}
         for seq, probe in self.probes.items():
             entry = table.entries[probe.node_id]
-            assert entry.present
+            assert entry.is_live
             assert entry.boot == probe.boot
             assert timers.due_at(("verdict", seq)) is not None
         for seq in self.relays:
             assert timers.due_at(("relay", seq)) is not None
         for node_id in self.investigations:
-            assert table.entries[node_id].present
+            assert table.entries[node_id].is_live
 
     def investigate(
         self, entry: MemberEntry, needed: int, now: float, *, dial: bool = True
@@ -380,7 +384,7 @@ class Prober:
 
         The member is accused after `needed` refused connections.
         """
-        if not entry.present or entry is self._state.me or self._state.has_left:
+        if not entry.is_live or entry is self._state.me or self._state.has_left:
             return
         investigation = self.investigations.get(entry.node_id)
         if (
@@ -401,7 +405,7 @@ class Prober:
         wait = max(DIAL_TIMEOUT_MIN, 3.0 * (high or 0.0))
         self._state.dial(entry.address, entry.node_id, wait, "evidence", now)
 
-    def refusal(self, entry: MemberEntry, now: float) -> None:
+    def connection_refused(self, entry: MemberEntry, now: float) -> None:
         """Count a refused dial, or a response from a different process at the member's address."""
         self.investigate(entry, 2, now, dial=False)
         investigation = self.investigations.get(entry.node_id)

@@ -38,18 +38,18 @@ LONG_DEAD_INTERVAL = 60.0
 class Seed(msgspec.Struct):
     """Retry state for an address through which the node tries to join."""
 
-    wanted_since: float
+    vacant_since: float
     """The time since which no live member has been known at the address."""
     retries: int = 0
 
     def reset(self, now: float) -> None:
         """Reset the backoff, because the member at this address has died or left."""
-        self.wanted_since = now
+        self.vacant_since = now
         self.retries = 0
 
     def next_delay(self, now: float, interval: float, random: RandomSource) -> float:
         """Return the seconds until the next dial, using exponential backoff with 20% jitter."""
-        eager = now - self.wanted_since < EAGER_TIME
+        eager = now - self.vacant_since < EAGER_TIME
         backoff = Backoff(FIRST_DELAY, min(EAGER_DELAY_MAX, interval))
         delay = backoff.delay(self.retries) if eager else interval
         self.retries += 1
@@ -67,7 +67,7 @@ class JoinOutcome(msgspec.Struct, frozen=True):
     """If the reason is `name`, the address of the member that already has that name."""
 
     @property
-    def is_refusal(self) -> bool:
+    def is_rejection(self) -> bool:
         """Whether a process responded and rejected the join."""
         return self.outcome.startswith("rejected:")
 

@@ -29,14 +29,14 @@ PULL_SPREAD = 0.05
 """Maximum random delay before a pull starts, in seconds."""
 
 
-def record_hash(body: bytes, prover: AnnouncementSigner | None = None) -> int:
+def record_hash(body: bytes, signer: AnnouncementSigner | None = None) -> int:
     """Return a record's hash, or 0 for the empty record, which is never pulled.
 
     Args:
         signer: If given, a cryptographic hash is used, because signatures cover only the hash and
             not the record itself.
     """
-    return (u64(body) if prover is None else secure_u64(body)) or 1 if body else 0
+    return (u64(body) if signer is None else secure_u64(body)) or 1 if body else 0
 
 
 class PendingPull(msgspec.Struct):
@@ -47,7 +47,7 @@ class PendingPull(msgspec.Struct):
     source: NodeId
     """The node to send the next request to."""
     body: bytearray = msgspec.field(default_factory=bytearray)
-    has_begun: bool = False
+    has_started: bool = False
     """False while the pull is waiting for memory to become available."""
 
     def add(self, offset: int, part: bytes) -> bool:
@@ -79,12 +79,12 @@ class RecordFetcher:
         return bool(self._pulls)
 
     def start(self, entry: MemberEntry, sender: GossipSender | None, now: float) -> None:
-        under_way = self._pulls.get(entry.node_id)
-        if under_way is not None and under_way.hash == entry.announced_hash:
+        pending = self._pulls.get(entry.node_id)
+        if pending is not None and pending.hash == entry.announced_hash:
             return
         forwarder = self._state.table.boots.get(sender.boot) if sender is not None else None
-        source = forwarder.node_id if forwarder is not None and forwarder.present else entry.node_id
-        self.end(entry.node_id)
+        source = forwarder.node_id if forwarder is not None and forwarder.is_live else entry.node_id
+        self.stop(entry.node_id)
         self._pulls[entry.node_id] = PendingPull(entry.announced_hash, entry.announced_size, source)
         self._state.timers.set(
             ("pull", entry.node_id), now + PULL_SPREAD * self._state.random.random()
@@ -92,11 +92,11 @@ class RecordFetcher:
 
     def on_pull(self, owner: NodeId, now: float) -> None:
         pull = self._pulls[owner]
-        if not pull.has_begun:
+        if not pull.has_started:
             if not self._has_room(pull.size, now):
                 self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
                 return
-            pull.has_begun = True
+            pull.has_started = True
             self._reserved += pull.size
         self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
         # If this request times out, all further requests go to the owner.
@@ -118,15 +118,15 @@ class RecordFetcher:
         if table.record_bytes > room and now >= self._next_drop:
             self._next_drop = now + self._state.settings.exchange_timeout
             for entry in table.entries.values():
-                if entry.body and not entry.present:
+                if entry.body and not entry.is_live:
                     table.set_record(entry, b"", 0)
         return table.record_bytes <= room
 
-    def end(self, node_id: NodeId) -> None:
+    def stop(self, node_id: NodeId) -> None:
         pull = self._pulls.pop(node_id, None)
         if pull is not None:
             self._state.timers.cancel(("pull", node_id))
-            if pull.has_begun:
+            if pull.has_started:
                 self._reserved -= pull.size
 
     def on_record_pull(
@@ -134,19 +134,19 @@ class RecordFetcher:
     ) -> None:
         entry = self._state.table.entries.get(request.node_id)
         if entry is None or entry.body_hash != request.hash or not entry.body:
-            answer = RecordPart(request.node_id, request.hash, request.offset, 0, b"")
+            response = RecordPart(request.node_id, request.hash, request.offset, 0, b"")
         else:
             part = entry.body[request.offset : request.offset + PAGE_BYTES]
-            answer = RecordPart(
+            response = RecordPart(
                 request.node_id, request.hash, request.offset, len(entry.body), part
             )
-        self._state.out.stream(node_id, answer)
+        self._state.out.stream(node_id, response)
 
     def on_record_part(
         self, part: RecordPart, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
         pull = self._pulls.get(part.node_id)
-        if pull is None or not pull.has_begun or pull.hash != part.hash:
+        if pull is None or not pull.has_started or pull.hash != part.hash:
             return
         if part.size == 0:
             # The owner lacks a record only if it has replaced it, so a new update is on its way.
@@ -160,7 +160,7 @@ class RecordFetcher:
             self.on_pull(part.node_id, now)
             return
         body = bytes(pull.body)
-        if record_hash(body, self._state.prover) != pull.hash:
+        if record_hash(body, self._state.signer) != pull.hash:
             self._state.out.note(diagnostics.GossipDropped("record"))
             pull.body.clear()
             self._state.timers.set(
@@ -168,13 +168,13 @@ class RecordFetcher:
             )
             return
         entry = self._state.table.entries[part.node_id]
-        self.end(part.node_id)
+        self.stop(part.node_id)
         self._state.table.set_record(entry, body, part.hash)
         self._state.out.note(diagnostics.MemberUpdated(part.node_id))
 
     def check(self) -> None:
         """Assert every invariant."""
-        assert self._reserved == sum(p.size for p in self._pulls.values() if p.has_begun)
+        assert self._reserved == sum(p.size for p in self._pulls.values() if p.has_started)
         for node_id, pull in self._pulls.items():
             assert pull.hash == self._state.table.entries[node_id].announced_hash
             assert len(pull.body) <= pull.size

@@ -34,13 +34,13 @@ class Rejoiner:
     def join(self, addresses: Sequence[Address], now: float) -> None:
         """Add seeds, which are retried indefinitely."""
         seeds, timers = self._state.seeds, self._state.timers
-        for place, address in enumerate(addresses[:SEEDS_MAX]):
+        for position, address in enumerate(addresses[:SEEDS_MAX]):
             if address == self._state.me.address:
                 continue
             if len(seeds) >= SEEDS_MAX and address not in seeds:
                 self.remove([next(iter(seeds))])
             seeds[address] = Seed(now)
-            timers.set(("seed", address), now + place * SEED_SPACING)
+            timers.set(("seed", address), now + position * SEED_SPACING)
 
     def remove(self, addresses: Sequence[Address]) -> None:
         """Stop trying the seeds at `addresses`."""
@@ -48,7 +48,7 @@ class Rejoiner:
             if self._state.seeds.pop(address, None) is not None:
                 self._state.timers.cancel(("seed", address))
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Start all timers."""
         interval = self._state.settings.reconnect_interval
         self._state.timers.set(("ping_dead", ""), now + interval * self._state.random.random())
@@ -57,7 +57,7 @@ class Rejoiner:
         if self._state.former_members:
             self._state.timers.set(("dial_former", ""), now + EAGER_DELAY_MAX)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop all timers."""
         for kind in ("ping_dead", "dial_former"):
             self._state.timers.cancel((kind, ""))
@@ -92,8 +92,8 @@ class Rejoiner:
         self._state.timers.set(
             ("ping_dead", ""), now + jittered(interval, JITTER, self._state.random)
         )
-        share = reconnect_probability(self._state.table.dead, self._state.table.size - 1)
-        if not self._state.table.dead or self._state.random.random() >= share:
+        probability = reconnect_probability(self._state.table.dead, self._state.table.size - 1)
+        if not self._state.table.dead or self._state.random.random() >= probability:
             return
         dead = [e for e in self._state.table.entries.values() if e.state is MemberState.DEAD]
         entry = self._state.random.choice(dead)

@@ -76,14 +76,14 @@ class AnnouncementSigner(Protocol):
     def sign(self, announcement: bytes) -> bytes:
         """Return this node's signature for an announcement."""
 
-    def is_valid(self, node_id: NodeId, announcement: bytes, proof: bytes) -> bool:
+    def is_valid(self, node_id: NodeId, announcement: bytes, signature: bytes) -> bool:
         """Return whether `node_id` is a member and has signed the announcement."""
 
 
 def signed_part(update: AliveUpdate | UserState) -> bytes:
     """Return the bytes that an announcement's signature covers, with only the record's hash."""
-    bare = replace(update, proof=b"")
-    return encode(replace(bare, brief=b"") if isinstance(bare, AliveUpdate) else bare)
+    bare = replace(update, signature=b"")
+    return encode(replace(bare, inline_record=b"") if isinstance(bare, AliveUpdate) else bare)
 
 
 class GossipState:
@@ -98,9 +98,9 @@ class GossipState:
         now: float,
         wall_ms: int,
         remembered: MemberFile | None,
-        prover: AnnouncementSigner | None = None,
+        signer: AnnouncementSigner | None = None,
     ) -> None:
-        self.prover = prover
+        self.signer = signer
         reserved = remembered.reserved if remembered is not None else 0
         self.settings = settings
         self.random = random
@@ -137,7 +137,7 @@ class GossipState:
         self.seeds: dict[Address, Seed] = {}
         self.joining: dict[Address, None] = {}
         """Addresses that are being dialed for a push/pull."""
-        self.answers: dict[Address, JoinOutcome] = {}
+        self.join_outcomes: dict[Address, JoinOutcome] = {}
         """The outcome of the last such dial to each address."""
         self.former_members = tuple(
             known
@@ -153,9 +153,9 @@ class GossipState:
         self.settle_seq = 0
         self.reserved = reserved
         self.seq = random.randrange(1 << 62)
-        self.dialling: dict[tuple[Address, str], float] = {}
+        self.dialing: dict[tuple[Address, str], float] = {}
         self._changed_at = -inf
-        self._proven = -1
+        self._signed_incarnation = -1
         """The incarnation that this node's cached signature belongs to."""
         self.reserve_incarnations()
 
@@ -191,16 +191,16 @@ class GossipState:
 
     def alive_of(self, entry: MemberEntry) -> AliveUpdate:
         """Return a member's latest known announcement about itself."""
-        if entry is self.me and self._proven != entry.content_incarnation:
-            self._proven = entry.content_incarnation
-            entry.proof = self.signed(self._alive_of(entry)).proof
+        if entry is self.me and self._signed_incarnation != entry.content_incarnation:
+            self._signed_incarnation = entry.content_incarnation
+            entry.signature = self.signed(self._alive_of(entry)).signature
         return self._alive_of(entry)
 
     def signed(self, update: Announcement) -> Announcement:
         """Return a signed copy of one of this node's announcements."""
-        if self.prover is None:
+        if self.signer is None:
             return update
-        return replace(update, proof=self.prover.sign(signed_part(update)))
+        return replace(update, signature=self.signer.sign(signed_part(update)))
 
     def _alive_of(self, entry: MemberEntry) -> AliveUpdate:
         here = entry.body_hash == entry.announced_hash
@@ -214,8 +214,8 @@ class GossipState:
             labels=entry.labels,
             record_hash=entry.announced_hash,
             record_size=entry.announced_size,
-            brief=entry.body if here and len(entry.body) <= limits.BRIEF_MAX else b"",
-            proof=entry.proof,
+            inline_record=entry.body if here and len(entry.body) <= limits.BRIEF_MAX else b"",
+            signature=entry.signature,
         )
 
     def accusation(self, entry: MemberEntry) -> SuspectUpdate:
@@ -233,9 +233,9 @@ class GossipState:
         self.me.content_incarnation = incarnation
         self.table.move(self.me, incarnation, MemberState.ALIVE, now)
         self.reserve_incarnations()
-        self.spread(("member", self.me.node_id), self.own_announcement(), now)
+        self.broadcast(("member", self.me.node_id), self.own_announcement(), now)
 
-    def spread(self, subject: Subject, message: DatagramMessage, now: float) -> None:
+    def broadcast(self, subject: Subject, message: DatagramMessage, now: float) -> None:
         """Queue an update that changed the table, and gossip it after a short delay."""
         self.changes += 1
         self._changed_at = now
@@ -288,7 +288,7 @@ class GossipState:
         ring = self.table.ring
         if len(ring) <= 4 * count + 4:
             # In a small cluster, random draws would miss usable members (memberlist#350).
-            found = [e for e in self.table.present() if e is not self.me and usable(e)]
+            found = [e for e in self.table.is_live() if e is not self.me and usable(e)]
             return self.random.sample(found, min(count, len(found)))
         picked: dict[NodeId, MemberEntry] = {}
         for _ in range(4 * count + 4):
@@ -312,9 +312,9 @@ class GossipState:
         self, address: Address, node_id: NodeId | None, timeout: float, purpose: str, now: float
     ) -> None:
         """Request a dial, unless one is already pending for this address and purpose."""
-        if now < self.dialling.get((address, purpose), -inf):
+        if now < self.dialing.get((address, purpose), -inf):
             return
-        put_bounded(self.dialling, (address, purpose), now + timeout + 1.0)
+        put_bounded(self.dialing, (address, purpose), now + timeout + 1.0)
         self.out.dial(DialRequest(address, node_id, timeout))
 
     def dial_to_join(self, address: Address, now: float) -> None:
@@ -323,15 +323,15 @@ class GossipState:
             put_bounded(self.joining, address, None)
             self.dial(address, None, self.settings.exchange_timeout, "join", now)
 
-    def save_answer(self, address: Address, answer: JoinOutcome) -> None:
+    def record_join_outcome(self, address: Address, outcome: JoinOutcome) -> None:
         """Record the outcome of a join attempt, reporting each rejection only once."""
-        before = self.answers.get(address)
-        if answer.outcome == "ok" and before is not None and before.node_id == answer.node_id:
+        before = self.join_outcomes.get(address)
+        if outcome.outcome == "ok" and before is not None and before.node_id == outcome.node_id:
             return  # The push/pull that follows decides whether we may join.
-        put_bounded(self.answers, address, answer)
-        if answer.is_refusal and (before is None or before.outcome != answer.outcome):
-            reason = answer.outcome.removeprefix("rejected:")
-            self.out.note(diagnostics.JoinRejected(reason, answer.node_id, address))
+        put_bounded(self.join_outcomes, address, outcome)
+        if outcome.is_rejection and (before is None or before.outcome != outcome.outcome):
+            reason = outcome.outcome.removeprefix("rejected:")
+            self.out.note(diagnostics.JoinRejected(reason, outcome.node_id, address))
 
     def set_score(self, entry: MemberEntry, score: int) -> None:
         """Store the health score that a member reported."""

@@ -47,7 +47,7 @@ def expected_confirmations(count: int) -> int:
     return CONFIRMATIONS if count - 2 >= CONFIRMATIONS else 0
 
 
-def timeout(confirmations: int, *, wanted: int, base: float, ceiling: float) -> float:
+def timeout(confirmations: int, *, expected: int, base: float, ceiling: float) -> float:
     """Return the total suspicion timeout in seconds after this many confirmations.
 
     Args:
@@ -57,14 +57,14 @@ def timeout(confirmations: int, *, wanted: int, base: float, ceiling: float) -> 
         base: The minimum timeout.
         ceiling: The maximum timeout, at least `base`.
     """
-    assert 0 <= confirmations <= wanted
+    assert 0 <= confirmations <= expected
     assert 0.0 < base <= ceiling
 
-    if wanted == 0:
+    if expected == 0:
         return base
 
-    share = math.log(confirmations + 1) / math.log(wanted + 1)
-    return max(base, ceiling - share * (ceiling - base))
+    fraction = math.log(confirmations + 1) / math.log(expected + 1)
+    return max(base, ceiling - fraction * (ceiling - base))
 
 
 class Suspicion(msgspec.Struct):
@@ -76,7 +76,7 @@ class Suspicion(msgspec.Struct):
     since: float
     """When the first accusation arrived."""
 
-    wanted: int
+    expected: int
     base: float
     ceiling: float
 
@@ -89,7 +89,7 @@ class Suspicion(msgspec.Struct):
     refused_since: float = math.inf
     """When the first refused connection was reported."""
 
-    refusals_wanted: int = 2
+    refused_needed: int = 2
     refused_wait: float = 0.2
 
     responded: bool = False
@@ -97,14 +97,14 @@ class Suspicion(msgspec.Struct):
 
     def confirm(self, accuser: NodeId) -> bool:
         """Add an accuser, and return whether the accusation is worth gossiping."""
-        if accuser in self.accusers or self.confirmations == self.wanted:
+        if accuser in self.accusers or self.confirmations == self.expected:
             return False
         self.accusers.add(accuser)
         return True
 
-    def refuse(self, accuser: NodeId, now: float) -> bool:
+    def add_refused(self, accuser: NodeId, now: float) -> bool:
         """Add a refused connection, and return whether the accusation is worth gossiping."""
-        if accuser in self.refused or len(self.refused) == self.refusals_wanted:
+        if accuser in self.refused or len(self.refused) == self.refused_needed:
             return False
         self.refused.add(accuser)
         self.refused_since = min(self.refused_since, now)
@@ -122,7 +122,7 @@ class Suspicion(msgspec.Struct):
     @property
     def proven(self) -> bool:
         """Whether refused connections alone will prove the death once `refused_wait` has passed."""
-        return not self.responded and len(self.refused) >= self.refusals_wanted
+        return not self.responded and len(self.refused) >= self.refused_needed
 
     @property
     def deadline(self) -> float:
@@ -132,7 +132,9 @@ class Suspicion(msgspec.Struct):
         connections can move the deadline into the past. An ack cancels the effect of refused
         connections.
         """
-        wait = timeout(self.confirmations, wanted=self.wanted, base=self.base, ceiling=self.ceiling)
+        wait = timeout(
+            self.confirmations, expected=self.expected, base=self.base, ceiling=self.ceiling
+        )
         if self.refused and not self.responded:
             wait = self.base
         if self.proven:

@@ -71,22 +71,22 @@ class UpdateHandler:
 
     def accepts(self, message: DatagramMessage, sender: GossipSender) -> bool:
         """Return whether to apply an update from this sender."""
-        if sender.boot in self._state.foreign or not self.is_proven(message):
+        if sender.boot in self._state.foreign or not self.is_authentic(message):
             return False
         entry = self._state.table.boots.get(sender.boot)
-        if entry is None or entry.present:
+        if entry is None or entry.is_live:
             return True
         # A member that is dead or has left may only announce itself.
         return isinstance(message, AliveUpdate) and message.node_id == entry.node_id
 
-    def is_proven(self, update: DatagramMessage) -> bool:
+    def is_authentic(self, update: DatagramMessage) -> bool:
         """Return whether an update is authentic, verifying the signature of a new announcement.
 
         Accusations aren't signed, because a live member simply refutes them. Stale announcements
         have no effect and are skipped, so each signature is verified only once.
         """
-        prover, table = self._state.prover, self._state.table
-        if prover is None or not isinstance(update, AliveUpdate | UserState):
+        signer, table = self._state.signer, self._state.table
+        if signer is None or not isinstance(update, AliveUpdate | UserState):
             return True
         if isinstance(update, AliveUpdate):
             node_id, entry = update.node_id, table.entries.get(update.node_id)
@@ -96,12 +96,12 @@ class UpdateHandler:
             if entry is None:
                 return True  # The update will be ignored, because the process is unknown.
             node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
-        if is_new and not prover.is_valid(node_id, signed_part(update), update.proof):
+        if is_new and not signer.is_valid(node_id, signed_part(update), update.signature):
             self._state.out.note(diagnostics.GossipDropped("proof"))
             return False
         return True
 
-    def without_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
+    def clamp_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
         """Clamp an update's incarnation or version so that its subject can still exceed it.
 
         Leaps are followed in steps. One absurd number therefore can't lock out a live member, and
@@ -113,14 +113,18 @@ class UpdateHandler:
             entry = self._state.table.boots.get(update.boot)
             known = entry.states.get(update.kind, (0, b""))[0] if entry is not None else 0
             by_itself = sender.boot == update.boot
-            version = _followed(update.version, known, VERSION_MAX, entry, now, always=by_itself)
+            version = _clamp_number(
+                update.version, known, VERSION_MAX, entry, now, always=by_itself
+            )
             return replace(update, version=version)
         if update.incarnation <= INCARNATION_MAX:
             return update
         entry = self._state.table.entries.get(update.node_id)
         known = (entry or self._state.me).incarnation
         by_itself = isinstance(update, AliveUpdate) and sender.boot == update.boot
-        number = _followed(update.incarnation, known, INCARNATION_MAX, entry, now, always=by_itself)
+        number = _clamp_number(
+            update.incarnation, known, INCARNATION_MAX, entry, now, always=by_itself
+        )
         return replace(update, incarnation=Incarnation(number))
 
     def on_update(self, message: Any, sender: GossipSender | None, now: float) -> None:
@@ -130,7 +134,7 @@ class UpdateHandler:
             case SuspectUpdate():
                 self.on_suspect(message, sender, now)
             case DeadUpdate() | LeftUpdate():
-                self.on_gone(message, sender, now)
+                self.on_dead_or_left(message, sender, now)
             case UserState():
                 self.on_user_state(message, now)
 
@@ -140,7 +144,7 @@ class UpdateHandler:
             return
         if update.boot == self._state.me.boot:
             # A forged member with our boot ID. Only we can tell, and our own record is at stake.
-            self.on_gone(
+            self.on_dead_or_left(
                 DeadUpdate(update.node_id, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
                 None,
                 now,
@@ -148,7 +152,7 @@ class UpdateHandler:
             return
         owner = self._state.table.boots.get(update.boot)
         entry = self._state.table.entries.get(update.node_id)
-        if owner is not None and owner is not entry and owner.present:
+        if owner is not None and owner is not entry and owner.is_live:
             self._state.out.note(diagnostics.GossipDropped("boot"))
             return
         if entry is not None and update.incarnation <= entry.content_incarnation:
@@ -164,8 +168,8 @@ class UpdateHandler:
             # A newer accusation overtook this update, but its content is still new.
             self._apply_content(entry, update, sender, now)
             self._state.table.changed(entry)
-            if not entry.present:
-                self._pulls.end(entry.node_id)
+            if not entry.is_live:
+                self._pulls.stop(entry.node_id)
             return
         joined = entry.incarnation < 0
         was, old_boot, old_address = entry.state, entry.boot, entry.address
@@ -174,7 +178,7 @@ class UpdateHandler:
         self._state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
         if was > MemberState.SUSPECT:
             self._revive(entry)
-        self._state.spread(("member", entry.node_id), update, now)
+        self._state.broadcast(("member", entry.node_id), update, now)
         self._state.save_soon(now)
         if joined or was is MemberState.LEFT:
             self._state.out.note(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
@@ -201,7 +205,7 @@ class UpdateHandler:
             # The member sent this from its own address, so no other member can be listening there.
             for previous in self._state.others_at(entry.address):
                 if previous is not entry:
-                    self._prober.refusal(previous, now)
+                    self._prober.connection_refused(previous, now)
 
     def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
         """Add a placeholder entry that any update overrides. Return None if the table is full."""
@@ -237,14 +241,14 @@ class UpdateHandler:
         self._state.table.set_boot(entry, update.boot)
         changed = entry.labels != update.labels or entry.name != update.name
         self._state.table.identify(entry, update.name, update.address)
-        entry.labels, entry.proof = update.labels, update.proof
+        entry.labels, entry.signature = update.labels, update.signature
         entry.announced_hash, entry.announced_size = update.record_hash, update.record_size
         entry.content_incarnation = update.incarnation
         if update.record_hash == entry.body_hash:
-            self._pulls.end(entry.node_id)
-        elif update.record_hash == record_hash(update.brief, self._state.prover):
-            self._pulls.end(entry.node_id)
-            self._state.table.set_record(entry, update.brief, update.record_hash)
+            self._pulls.stop(entry.node_id)
+        elif update.record_hash == record_hash(update.inline_record, self._state.signer):
+            self._pulls.stop(entry.node_id)
+            self._state.table.set_record(entry, update.inline_record, update.record_hash)
             changed = True
         else:
             self._pulls.start(entry, sender, now)
@@ -291,7 +295,7 @@ class UpdateHandler:
         if fresh:
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
             if refused:
-                suspicion.refuse(by, now)
+                suspicion.add_refused(by, now)
             self._state.out.note(
                 diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, refused)
             )
@@ -299,13 +303,13 @@ class UpdateHandler:
             suspicion = self._state.suspicions[entry.node_id]
             is_new = suspicion.confirm(by)
             if refused:
-                is_new = suspicion.refuse(by, now) or is_new
+                is_new = suspicion.add_refused(by, now) or is_new
             if not is_new:
                 return
         else:
             return
         update = SuspectUpdate(entry.node_id, Incarnation(incarnation), by, kind)
-        self._state.spread(("member", entry.node_id), update, now)
+        self._state.broadcast(("member", entry.node_id), update, now)
         self._state.timers.set(("suspect", entry.node_id), max(now, suspicion.deadline))
         if by != self._state.me.node_id:
             self._prober.verify(entry, kind, now)
@@ -324,19 +328,19 @@ class UpdateHandler:
     def _begin_suspicion(
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
     ) -> Suspicion:
-        if not entry.present:
+        if not entry.is_live:
             # The suspected incarnation is newer than the dead one, so the member must have revived.
             self._revive(entry)
-        count = self._state.table.size + (not entry.present)
+        count = self._state.table.size + (not entry.is_live)
         base = min_timeout(count, self._state.settings)
         suspicion = Suspicion(
             Incarnation(incarnation),
             since=now,
-            wanted=expected_confirmations(count),
+            expected=expected_confirmations(count),
             base=base,
             ceiling=base * SUSPICION_CEILING_FACTOR,
             accusers={by},
-            refusals_wanted=1 if count == 2 else 2,
+            refused_needed=1 if count == 2 else 2,
             refused_wait=self._state.settings.refused_wait,
         )
         self._state.table.move(entry, incarnation, MemberState.SUSPECT, now)
@@ -376,13 +380,13 @@ class UpdateHandler:
         update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, 0.0)
         # Notify the member first, so that it can refute immediately if it is alive.
         self._state.out.send(entry.address, update)
-        self.on_gone(update, None, now)
+        self.on_dead_or_left(update, None, now)
 
     def _end_suspicion(self, entry: MemberEntry) -> None:
         if self._state.suspicions.pop(entry.node_id, None) is not None:
             self._state.timers.cancel(("suspect", entry.node_id))
 
-    def on_gone(
+    def on_dead_or_left(
         self, update: DeadUpdate | LeftUpdate, sender: GossipSender | None, now: float
     ) -> None:
         if update.node_id == self._state.me.node_id:
@@ -395,7 +399,7 @@ class UpdateHandler:
         ):
             self.doubt(update, update.accusers, now)
         elif self._add_tombstone(update, now):
-            self._state.spread(("member", update.node_id), update, now)
+            self._state.broadcast(("member", update.node_id), update, now)
 
     def doubt(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
         """Treat a death reported by others as a mere suspicion."""
@@ -411,7 +415,7 @@ class UpdateHandler:
         then, every node has heard of the suspicion except those on the other side of a partition.
         """
         entry = self._state.table.entries.get(update.node_id)
-        if entry is None or not entry.present or update.evidence is EvidenceKind.REFUSED:
+        if entry is None or not entry.is_live or update.evidence is EvidenceKind.REFUSED:
             return False
         if not update.accusers:
             return False  # The member was forged; see `on_alive`.
@@ -423,8 +427,8 @@ class UpdateHandler:
     def _add_tombstone(self, update: DeadUpdate | LeftUpdate, now: float) -> bool:
         """Mark a member as dead or left, and return whether that changed the table."""
         state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
-        lifetime = self._state.settings.reconnect_timeout
-        if update.age >= lifetime:
+        ttl = self._state.settings.reconnect_timeout
+        if update.age >= ttl:
             return False
         entry = self._state.table.entries.get(update.node_id)
         if entry is None:
@@ -437,7 +441,7 @@ class UpdateHandler:
         was = entry.state
         self._end_suspicion(entry)
         self._prober.drop_evidence(entry.node_id)
-        self._pulls.end(entry.node_id)
+        self._pulls.stop(entry.node_id)
         if (seq := self._prober.probing.get(entry.node_id)) is not None:
             self._prober.end_probe(seq)
         if not entry.address.host:
@@ -448,13 +452,13 @@ class UpdateHandler:
         entry.is_refused = (
             isinstance(update, DeadUpdate) and update.evidence is EvidenceKind.REFUSED
         )
-        entry.expiring = update.age >= lifetime / 2.0
+        entry.expiring = update.age >= ttl / 2.0
         self._state.table.changed(entry)
         if entry.expiring:
             self._state.timers.cancel(("expiring", entry.node_id))
         else:
-            self._state.timers.set(("expiring", entry.node_id), entry.since + lifetime / 2.0)
-        self._state.timers.set(("forget", entry.node_id), entry.since + lifetime)
+            self._state.timers.set(("expiring", entry.node_id), entry.since + ttl / 2.0)
+        self._state.timers.set(("forget", entry.node_id), entry.since + ttl)
         self._state.save_soon(now)
         if (
             seed := self._state.seeds.get(entry.address)
@@ -480,7 +484,7 @@ class UpdateHandler:
         if gone <= max(TOMBSTONES_MIN, 4 * self._state.table.size):
             return
         state = self._state
-        absent = (e for e in state.table.entries.values() if not e.present and e is not state.me)
+        absent = (e for e in state.table.entries.values() if not e.is_live and e is not state.me)
         oldest = min(absent, key=lambda entry: (entry.since, entry.node_id))
         self._state.timers.cancel(("expiring", oldest.node_id))
         self._state.timers.cancel(("forget", oldest.node_id))
@@ -510,14 +514,16 @@ class UpdateHandler:
         if entry is self._state.me:
             # Only we set our own states, so this one is forged. Overwrite it everywhere.
             update = self._state.signed(replace(update, version=update.version + 1, body=body))
-        entry.states[update.kind] = (update.version, update.body, update.proof)
+        entry.states[update.kind] = (update.version, update.body, update.signature)
         self._state.table.changed(entry)
-        self._state.spread(("state", entry.node_id, str(update.kind)), update, now)
+        self._state.broadcast(("state", entry.node_id, str(update.kind)), update, now)
 
     def on_dead_notice(self, notice: DeadNotice, sender: GossipSender, now: float) -> None:
         if sender.boot not in self._state.foreign:
             me = self._state.me
-            incarnation = _followed(notice.incarnation, me.incarnation, INCARNATION_MAX, me, now)
+            incarnation = _clamp_number(
+                notice.incarnation, me.incarnation, INCARNATION_MAX, me, now
+            )
             self._refute(incarnation, None, sender, now)
 
     def _refute(
@@ -537,10 +543,10 @@ class UpdateHandler:
             self._state.out.send(sender.address, self._state.own_announcement())
 
 
-def _followed(
+def _clamp_number(
     number: int,
     known: int,
-    most: int,
+    maximum: int,
     entry: MemberEntry | None,
     now: float,
     *,
@@ -557,10 +563,10 @@ def _followed(
         entry: The member, if it is known.
         always: Whether to skip the rate limit because the member itself sent the update.
     """
-    if number <= max(most, known + INCREASE_MAX):
+    if number <= max(maximum, known + INCREASE_MAX):
         return number
     if entry is not None and not always:
         if now - entry.leapt_at < LEAP_INTERVAL:
             return max(0, known - 1)
         entry.leapt_at = now
-    return min(number, max(most, known + most))
+    return min(number, max(maximum, known + maximum))

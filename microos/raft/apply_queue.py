@@ -28,30 +28,30 @@ class ApplyQueue:
         self._bytes_max = bytes_max
         self._bytes = 0
         self.applied = applied
-        self.handed = applied
+        self.submitted = applied
         """Index of the last entry submitted to the state machines."""
 
     def has_next(self, commit: Index) -> bool:
         """Return whether entries are waiting to be applied, even if they are held back for now."""
-        return min(commit, self._log.stable) > self.handed
+        return min(commit, self._log.stable) > self.submitted
 
-    def hand_out(self, commit: Index) -> tuple[RaftEntry, ...]:
+    def take_batch(self, commit: Index) -> tuple[RaftEntry, ...]:
         """Return the next entries that are committed, durable locally and within the byte limit."""
         high = min(commit, self._log.stable)
         free = self._bytes_max - self._bytes
-        if self._log.pending is not None or high <= self.handed or free <= 0:
+        if self._log.pending is not None or high <= self.submitted or free <= 0:
             return ()
-        entries = self._log.slice(Index(self.handed + 1), high, bytes_max=free)
+        entries = self._log.slice(Index(self.submitted + 1), high, bytes_max=free)
         # An oversized entry has to wait until nothing else is in flight.
         if self._bytes and entry_size(entries[0]) > free:
             return ()
-        self.handed = entries[-1].index
+        self.submitted = entries[-1].index
         self._bytes += sum(map(entry_size, entries))
         return entries
 
     def done(self, index: Index) -> None:
         """Record that the state machines have applied the entries up to `index`."""
-        assert self.applied < index <= self.handed
+        assert self.applied < index <= self.submitted
         # A snapshot from the leader may have replaced these entries in the meantime.
         low = max(Index(self.applied + 1), self._log.first_index)
         self.applied = index
@@ -66,10 +66,10 @@ class ApplyQueue:
         """Record that the state machines were restored from a received snapshot at `index`."""
         if index > self.applied:
             self.applied = index
-            self.handed = max(self.handed, index)
+            self.submitted = max(self.submitted, index)
 
     def check(self, commit: Index) -> None:
-        assert self.applied <= self.handed <= commit
+        assert self.applied <= self.submitted <= commit
         if self._log.pending is None:
             assert self._log.first_index <= self.applied + 1
-            assert self.handed <= self._log.stable
+            assert self.submitted <= self._log.stable

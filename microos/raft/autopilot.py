@@ -5,7 +5,7 @@ that applies wins:
 
 1. A leader that is leaving or no longer eligible transfers leadership, as does a leader that can't
    reach a member which gossip reports as alive.
-2. Live nodes outside the group become learners until `copies` nodes hold the log. The rest are
+2. Live nodes outside the group become learners until `log_replicas` nodes hold the log. The rest are
    observers, which stream state from a log holder. If nearly all log holders are shutting down,
    observers become learners too.
 3. Learners that have left or been dead for `dead_after` are removed, as are surplus learners.
@@ -52,7 +52,7 @@ LEARNERS_PER_CHANGE = 64
 """Maximum number of learners that one change adds or removes."""
 
 STAYING_HOLDERS_MIN = 3
-"""Observers are promoted, even beyond `copies`, until this many log holders are staying."""
+"""Observers are promoted, even beyond `log_replicas`, until this many log holders are staying."""
 
 STABILIZATION_RATIO = 1 / 3
 """Stabilization period for rules 5 to 7, as a fraction of `dead_after` (10 s by default)."""
@@ -113,9 +113,9 @@ class AutopilotInput(msgspec.Struct, frozen=True):
     """The time since which this leader has continuously heard from a quorum."""
     dead_after: float
     """Seconds that a node must be both dead in gossip and silent to the leader to be replaced."""
-    wanted: int = 0
+    desired: int = 0
     """The desired number of voters (1, 3 or 5), or 0 to derive it from the cluster size."""
-    copies: int = 64
+    log_replicas: int = 64
     """How many nodes hold the log, voters included."""
     durable_only: bool = False
     """Whether only nodes with a data directory may vote. Set by `next_action`."""
@@ -223,11 +223,11 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     ]
     learners = [node_id for node_id in holding if node_id not in configuration.voters]
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
-    room = max(0, view.copies - (len(holding) - len(learners)))
+    room = max(0, view.log_replicas - (len(holding) - len(learners)))
     chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
-    # Stopping nodes still count toward `copies`, so the log could otherwise have nowhere to go.
+    # Stopping nodes still count toward `log_replicas`, so the log could otherwise have nowhere to go.
     staying = [node_id for node_id in holding if not _is_stopping(view, node_id)]
-    lacking = min(STAYING_HOLDERS_MIN, view.copies) - len(staying)
+    lacking = min(STAYING_HOLDERS_MIN, view.log_replicas) - len(staying)
     if lacking >= 0:
         able = [node_id for node_id in outside if not _is_stopping(view, node_id)]
         chosen |= dict.fromkeys((*staying, *_best_learners(view, [], able, lacking)))
@@ -235,8 +235,10 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     if new:
         return ConfigurationChange(add_learners=tuple(new[:LEARNERS_PER_CHANGE]))
     surplus = [node_id for node_id in learners if node_id not in chosen]
-    gone = [node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)]
-    removed = [node_id for node_id in (*gone, *surplus) if node_id != view.me]
+    decommissioned = [
+        node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)
+    ]
+    removed = [node_id for node_id in (*decommissioned, *surplus) if node_id != view.me]
     return ConfigurationChange(remove=tuple(removed[:LEARNERS_PER_CHANGE])) if removed else None
 
 
@@ -258,13 +260,13 @@ def _best_learners(
     )
     # Voters are promoted from the learners, so spread the learners across regions and zones.
     zones = {node: member.zone for node, member in members.items()}
-    for place_of in (str, region_of):
-        place = {node: place_of(zone) for node, zone in zones.items()}
-        count = Counter(place.get(node, "") for node in view.configuration.voters)
+    for domain_of in (str, region_of):
+        domain = {node: domain_of(zone) for node, zone in zones.items()}
+        count = Counter(domain.get(node, "") for node in view.configuration.voters)
         order: dict[NodeId, int] = {}
         for node in ranked:
-            order[node] = count[place.get(node, "")]
-            count[place.get(node, "")] += 1
+            order[node] = count[domain.get(node, "")]
+            count[domain.get(node, "")] += 1
         ranked.sort(key=order.__getitem__)
     ranked.sort(key=lambda node: node in members and members[node].durable is False)
     return ranked[:room]
@@ -315,7 +317,7 @@ def _add_voters(view: AutopilotInput) -> list[NodeId]:
     """Return the voters, topped up to the target size with stable learners."""
     voting = list(view.configuration.voters)
     spares = _best_spares(view, voting, 5, long_lived=True)
-    size = voters_for(max(1, min(_target_size(view), len(voting) + len(spares))), view.wanted)
+    size = voters_for(max(1, min(_target_size(view), len(voting) + len(spares))), view.desired)
     return voting + spares[: max(0, size - len(voting))]
 
 
@@ -336,7 +338,7 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     """Return `voting` without its least useful surplus voters. The leader is never dropped."""
     dead = sum(_is_decommissioned(view, node) for node in voting)
     # Count the dead voters that were kept, because a death must not reduce the target size.
-    excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.wanted)
+    excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.desired)
     order = sorted((node for node in voting if node != view.me), reverse=True)
     order.sort(
         key=lambda node: (
@@ -344,7 +346,7 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
             not _is_stopping(view, node),
             _is_eligible(view, node),
             _is_healthy(view, node),
-            [-flaw for flaw in _penalties(view, node, [n for n in voting if n != node])],
+            [-penalty for penalty in _penalties(view, node, [n for n in voting if n != node])],
         )
     )
     excluded = order[: max(0, excess)]
@@ -491,4 +493,4 @@ def _count_eligible(view: AutopilotInput) -> int:
 
 def _target_size(view: AutopilotInput) -> int:
     """Return the number of voters that the group should have."""
-    return voters_for(max(1, _count_eligible(view)), view.wanted)
+    return voters_for(max(1, _count_eligible(view)), view.desired)

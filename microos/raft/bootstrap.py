@@ -253,7 +253,7 @@ class Bootstrap:
         self._state = self._resumed(state)
         self._highest = self._state.promised
         """The highest ballot seen so far."""
-        self._seen: dict[Address, NodeId] = {}
+        self._reachable: dict[Address, NodeId] = {}
         self._eligible: tuple[NodeId, ...] = ()
         self._majority_since = inf
         """When a majority of the acceptors became reachable, or infinity if it isn't."""
@@ -276,7 +276,7 @@ class Bootstrap:
 
     # Requests.
 
-    def seen(
+    def update_reachable(
         self, by_acceptor: Mapping[Address, NodeId], eligible: Sequence[NodeId], now: float
     ) -> None:
         """Update the reachable acceptors and the eligible voters. Cost: O(acceptors).
@@ -286,20 +286,20 @@ class Bootstrap:
             eligible: The live nodes that may become voters. Empty means only this node.
             now: The node's clock, in seconds.
         """
-        self._seen = {
+        self._reachable = {
             acceptor: by_acceptor[acceptor]
             for acceptor in self._acceptors
             if acceptor in by_acceptor
         }
         if self._acceptor is not None:
-            self._seen[self._acceptor] = self._me
+            self._reachable[self._acceptor] = self._me
         self._eligible = tuple(sorted(eligible)) or (self._me,)
-        if len(self._seen) < self._majority:
+        if len(self._reachable) < self._majority:
             self._majority_since = inf
         elif self._majority_since == inf:
             self._majority_since = now
 
-    def heard(self, cluster: InitialCluster, now: float) -> None:
+    def cluster_discovered(self, cluster: InitialCluster, now: float) -> None:
         """Adopt a cluster found by gossip, including its voters if this node accepted it."""
         accepted = self._state.value
         self._finish(
@@ -328,7 +328,7 @@ class Bootstrap:
             return
         match message:
             case BootstrapPrepare() | BootstrapAccept():
-                self._answer_proposer(message, sender, now)
+                self._respond_to_proposer(message, sender, now)
             case BootstrapPromise():
                 self._promised(message, sender)
             case BootstrapAccepted(ballot):
@@ -359,7 +359,7 @@ class Bootstrap:
 
     # Acceptor.
 
-    def _answer_proposer(
+    def _respond_to_proposer(
         self, message: BootstrapPrepare | BootstrapAccept, sender: Address, now: float
     ) -> None:
         ballot = message.ballot
@@ -409,7 +409,7 @@ class Bootstrap:
     def _proposal_time(self) -> float:
         """Return when this acceptor may propose without dueling with those ranked before it."""
         assert self._acceptor is not None
-        rank = sum(acceptor < self._acceptor for acceptor in self._seen)
+        rank = sum(acceptor < self._acceptor for acceptor in self._reachable)
         return self._majority_since + self._settings.quiet + RANK_DELAY * rank
 
     def _propose(self, now: float) -> None:
@@ -421,7 +421,7 @@ class Bootstrap:
         self._round = _PaxosRound(ballot, now + self._round_timeout(), {self._acceptor: own})
         self._out.notes.append(BootstrapRoundStarted(ballot))
         self._broadcast(BootstrapPrepare(ballot, self._acceptors))
-        self._ask_acceptance()
+        self._start_accept_phase()
 
     def _promised(self, message: BootstrapPromise, sender: Address) -> None:
         round = self._round
@@ -432,9 +432,9 @@ class Bootstrap:
         if message.value is not None and not _is_valid(message.value):
             return
         round.promises[sender] = (message.accepted, message.value)
-        self._ask_acceptance()
+        self._start_accept_phase()
 
-    def _ask_acceptance(self) -> None:
+    def _start_accept_phase(self) -> None:
         """Start phase 2 once a majority has promised.
 
         The proposal is the accepted value with the highest ballot, which may already have been
@@ -480,12 +480,16 @@ class Bootstrap:
 
         The cluster ID is derived from the ballot, so one ID never refers to two sets of voters.
         """
-        answered = [self._seen[acceptor] for acceptor in round.promises if acceptor in self._seen]
-        reachable = [self._seen[acceptor] for acceptor in self._acceptors if acceptor in self._seen]
+        responded = [
+            self._reachable[acceptor] for acceptor in round.promises if acceptor in self._reachable
+        ]
+        reachable = [
+            self._reachable[acceptor] for acceptor in self._acceptors if acceptor in self._reachable
+        ]
         eligible = dict.fromkeys(self._eligible)
         order = [
             node_id
-            for node_id in (self._me, *answered, *reachable, *self._eligible)
+            for node_id in (self._me, *responded, *reachable, *self._eligible)
             if node_id in eligible
         ]
         chosen = tuple(dict.fromkeys(order))[: voters_for(len(eligible), self._settings.voters)]
@@ -546,14 +550,14 @@ def single_node_cluster(me: NodeId, cluster_id: bytes) -> InitialCluster:
     return InitialCluster(cluster_id, 1, (me,))
 
 
-def voters_for(nodes: int, wanted: int = 0) -> int:
+def voters_for(nodes: int, desired: int = 0) -> int:
     """Return how many of `nodes` should vote: 1, 3 or 5.
 
     Args:
         nodes: The number of live nodes that may vote, at least 1.
         desired: 1, 3 or 5, or 0 to derive the number from `nodes`.
     """
-    size = min(wanted or 5, nodes, 5)
+    size = min(desired or 5, nodes, 5)
     return size if size % 2 else max(1, size - 1)
 
 

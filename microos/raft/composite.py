@@ -171,7 +171,7 @@ class CompositeMachine:
         answer = self._sessions.admit(command)
         if answer is not None:
             return answer
-        return self._sessions.keep(command, self._perform(command, stamp, events))
+        return self._sessions.cache_result(command, self._perform(command, stamp, events))
 
     def _without_session(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
@@ -239,14 +239,14 @@ class CompositeMachine:
         """Return a live, read-only view of all sessions by ID, oldest first."""
         return self._sessions.infos
 
-    def answer(self, session: SessionId, sequence: int) -> bytes | None:
+    def cached_result(self, session: SessionId, sequence: int) -> bytes | None:
         """Look up the result of a command whose entry was superseded by a snapshot.
 
         Returns:
             The cached result, an encoded `CommandRejected` if the session has ended, or None if the
             command hasn't been applied yet.
         """
-        return self._sessions.answer(session, sequence)
+        return self._sessions.cached_result(session, sequence)
 
     # Snapshots, digest, invariants.
 
@@ -302,7 +302,7 @@ class CompositeMachine:
             RemoteProtocolError: If the chunks are invalid or belong to an unknown machine. The
                 state is unusable afterward.
         """
-        joined = self._joined(chunks)
+        joined = self._reassemble(chunks)
         system = _decode_system(joined.get(SYSTEM, b""))
         self._sessions.restore(system.sessions)
         for number, machine in self._machines.items():
@@ -319,7 +319,7 @@ class CompositeMachine:
             RemoteProtocolError: If the snapshot is invalid, contains unknown machines, or doesn't
                 match `mark`.
         """
-        joined = self._joined(chunks)
+        joined = self._reassemble(chunks)
         system = _decode_system(joined.get(SYSTEM, b""))
         if system.index != mark.index:
             raise RemoteProtocolError(
@@ -330,7 +330,7 @@ class CompositeMachine:
         for number, machine in self._machines.items():
             type(machine)().restore(joined.get(number, b""))
 
-    def _joined(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
+    def _reassemble(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
         """Reassemble each machine's state, keyed by number. Raises the same errors as `restore`."""
         parts: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
@@ -342,11 +342,11 @@ class CompositeMachine:
                     f"expected a snapshot of the machines {list(self._machines)}, found {number}; "
                     "register the same machines on every node"
                 )
-            wanted = SYSTEM_VERSION if number == SYSTEM else self._machines[number].version
+            expected = SYSTEM_VERSION if number == SYSTEM else self._machines[number].version
             versions = {chunk.version for chunk in found}
-            if versions != {wanted}:
+            if versions != {expected}:
                 raise RemoteProtocolError(
-                    f"expected a snapshot of machine {number} in version {wanted}, "
+                    f"expected a snapshot of machine {number} in version {expected}, "
                     f"found {sorted(versions)}"
                 )
         return {n: b"".join(chunk.payload for chunk in found) for n, found in parts.items()}

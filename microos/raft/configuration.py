@@ -44,10 +44,10 @@ def rejection_reason(configuration: Configuration, change: ConfigurationChange) 
         return "not_joint"
     if len(set(named)) < len(named):
         return "overlap"
-    wanted = leave_joint(_changed(configuration, change, joint=len(named) > 1))
-    if not wanted.voters:
+    result = leave_joint(_changed(configuration, change, joint=len(named) > 1))
+    if not result.voters:
         return "voters"
-    return "unchanged" if wanted == configuration else ""
+    return "unchanged" if result == configuration else ""
 
 
 def apply_change(configuration: Configuration, change: ConfigurationChange) -> Configuration:

@@ -174,7 +174,7 @@ class Raft:
         """The leader of this term, which may be this member, or None if it is unknown."""
         self.leadership: Leadership | None = None
         """The leader's state, or None while this member isn't the leader."""
-        self._ballot: VoteTally | None = None
+        self._tally: VoteTally | None = None
         self._reads = ReadIndexQueue(random.randrange(1 << 62))
         self._timer = ElectionTimer(settings, random, now, grant_after=grant_after)
         if configurations.voters(self.configuration) == (id,):
@@ -248,11 +248,11 @@ class Raft:
             self._start_read_round()
             self._out.messages.extend(self.leadership.replication.appends(self.commit))
         state = HardState(self.term, self.vote, self.commit)
-        persist = self._writes.hand_out(state, self.log, self._now)
+        persist = self._writes.take_batch(state, self.log, self._now)
         self._out.messages.extend(self._writes.hold(self.id))
         effects, self._out = self._out, RaftEffects()
         effects.persist = persist
-        effects.committed = self._apply_queue.hand_out(self.commit)
+        effects.committed = self._apply_queue.take_batch(self.commit)
         return effects
 
     # Requests. Failures are returned as values, never raised.
@@ -307,7 +307,7 @@ class Raft:
             if not self._reads.wait(LinearizableRead(None, context)):
                 self._out.dropped.append(context)
             return
-        number = None if self.leader is None else self._reads.ask(context, self._now)
+        number = None if self.leader is None else self._reads.forward(context, self._now)
         if self.leader is None or number is None:
             self._out.dropped.append(context)
             return
@@ -358,11 +358,11 @@ class Raft:
         """The effective election timeout in seconds, which slow disks may have extended."""
         return self._settings.election_timeout_max
 
-    def hears_leader(self, now: float) -> bool:
+    def has_active_leader(self, now: float) -> bool:
         """Return whether this member is the leader or has heard from it within the last E/2."""
         if self.role is ElectionRole.LEADER:
             return True
-        return self.leader is not None and self._timer.hears_leader(now)
+        return self.leader is not None and self._timer.has_active_leader(now)
 
     @property
     def has_effects(self) -> bool:
@@ -390,12 +390,12 @@ class Raft:
         self._writes.check()
         self._apply_queue.check(self.commit)
         assert configurations.is_valid(self.configuration)
-        assert self.term >= self._writes.handed.term
+        assert self.term >= self._writes.submitted.term
         assert self.term > 0 or not self.vote
         assert self.commit <= self.log.last_index
         assert (self.role is ElectionRole.LEADER) == (self.leadership is not None)
         assert (self.role in (ElectionRole.PRE_CANDIDATE, ElectionRole.CANDIDATE)) == (
-            self._ballot is not None
+            self._tally is not None
         )
         assert self.role is not ElectionRole.PRE_CANDIDATE or self.leader is None
         assert self.role is not ElectionRole.CANDIDATE or self.vote == self.id
@@ -435,10 +435,10 @@ class Raft:
                 return
 
         if message.term > self.term:
-            if self._refuses_term(message, sender) or not self._handle_higher_term(message, sender):
+            if self._ignores_term(message, sender) or not self._handle_higher_term(message, sender):
                 return
         elif message.term < self.term:
-            self._answer_lower_term(message, sender)
+            self._respond_to_lower_term(message, sender)
             return
         self._dispatch(message, sender)
 
@@ -466,7 +466,7 @@ class Raft:
             for configuration in self.log.configurations(self.commit)
         )
 
-    def _refuses_term(self, message: Message, sender: NodeId) -> bool:
+    def _ignores_term(self, message: Message, sender: NodeId) -> bool:
         """Return whether to ignore a message's higher term because it may be bogus.
 
         A member that was offline may not know about newer voters, so it follows and votes for
@@ -477,7 +477,7 @@ class Raft:
             message,
             AppendRequest | HeartbeatRequest | InstallSnapshot | PreVoteRequest | VoteRequest,
         ):
-            return self.hears_leader(self._now) and not self._is_voter(sender)
+            return self.has_active_leader(self._now) and not self._is_voter(sender)
         return not self._is_member(sender)
 
     def _handle_higher_term(self, message: Message, sender: NodeId) -> bool:
@@ -508,12 +508,14 @@ class Raft:
                 self._become_follower(message.term, None, "higher_term")
         return True
 
-    def _answer_lower_term(self, message: Message, sender: NodeId) -> None:
+    def _respond_to_lower_term(self, message: Message, sender: NodeId) -> None:
         """Respond to a stale message if its sender needs to learn the current term."""
         match message:
             case PreVoteRequest():
-                refused = PreVoteResponse(self.term, False, *commit_position(self.log, self.commit))
-                self._writes.promise(sender, refused)
+                rejected = PreVoteResponse(
+                    self.term, False, *commit_position(self.log, self.commit)
+                )
+                self._writes.promise(sender, rejected)
             case AppendRequest() | HeartbeatRequest():
                 self._writes.promise(sender, AppendResponse(self.term, Index(0)))
 
@@ -522,7 +524,7 @@ class Raft:
             case PreVoteRequest() | VoteRequest():
                 self._receive_vote_request(message, sender)
             case PreVoteResponse() | VoteResponse():
-                self._receive_vote_answer(message, sender)
+                self._receive_vote_response(message, sender)
             case AppendRequest():
                 if self._accept_leader(sender):
                     self._receive_append(message, sender)
@@ -534,10 +536,10 @@ class Raft:
                 if self._accept_leader(sender):
                     self._receive_snapshot(message.mark, sender)
             case AppendResponse():
-                self._receive_append_answer(message, sender)
+                self._receive_append_response(message, sender)
             case HeartbeatResponse():
                 if self.leadership is not None and self._is_member(sender):
-                    self.leadership.replication.heartbeat_answered(sender)
+                    self.leadership.replication.on_heartbeat_response(sender)
                     self._reads.echo(sender, message.round)
                     self._confirm_reads()
             case TimeoutNow():
@@ -546,7 +548,7 @@ class Raft:
                     self._become_candidate(force=True)
             case ReadIndexResponse():
                 is_valid = sender == self.leader
-                context = self._reads.answered(message.context) if is_valid else None
+                context = self._reads.resolve(message.context) if is_valid else None
                 if context is not None:
                     self._out.reads.append(ReadReady(context, message.index))
             case _:
@@ -569,8 +571,8 @@ class Raft:
         # Forget the leader, or we would reject other pre-candidates.
         self._set_leader(None)
         self._note(diagnostics.BecamePreCandidate(self.term))
-        self._ballot = VoteTally(Term(self.term + 1), is_pre_vote=True)
-        request = self._ballot.request(self.log, self.commit)
+        self._tally = VoteTally(Term(self.term + 1), is_pre_vote=True)
+        request = self._tally.request(self.log, self.commit)
         for voter in self._other_voters():
             self._out.send(voter, request)
         self._count_vote(self.id, granted=True)
@@ -581,10 +583,10 @@ class Raft:
         self._set_role(ElectionRole.CANDIDATE)
         self._set_leader(None)
         self._note(diagnostics.BecameCandidate(self.term))
-        self._ballot = VoteTally(self.term, is_pre_vote=False)
+        self._tally = VoteTally(self.term, is_pre_vote=False)
         # Our own vote counts only once it is durable, and we request no others until then.
         self._writes.promise(self.id, VoteResponse(self.term, granted=True))
-        request = self._ballot.request(self.log, self.commit, force=force)
+        request = self._tally.request(self.log, self.commit, force=force)
         for voter in self._other_voters():
             self._writes.promise(voter, request)
 
@@ -615,7 +617,7 @@ class Raft:
 
     def _set_role(self, role: ElectionRole) -> None:
         self.role = role
-        self._ballot = None
+        self._tally = None
         self.leadership = None
         self._out.dropped.extend(self._reads.drop())
         self._timer.rearm(self._now)
@@ -634,13 +636,13 @@ class Raft:
         """
         if self.role is ElectionRole.LEADER:
             return False
-        if self.leader not in (None, sender) and self.hears_leader(self._now):
+        if self.leader not in (None, sender) and self.has_active_leader(self._now):
             return False
         if self.role is not ElectionRole.FOLLOWER:
             self._become_follower(self.term, sender, "")
         if sender != self.leader:
             self._set_leader(sender)
-        self._timer.leader_heard(self._now)
+        self._timer.on_leader_contact(self._now)
         return True
 
     # Elections.
@@ -655,7 +657,7 @@ class Raft:
     def _receive_vote_request(self, request: PreVoteRequest | VoteRequest, sender: NodeId) -> None:
         self._commit_if_matching(request.commit, request.commit_term, sender)
         state = HardState(self.term, self.vote, self.commit)
-        answer = vote_response(
+        response = vote_response(
             request,
             sender,
             state,
@@ -663,29 +665,31 @@ class Raft:
             log=self.log,
             sync_time=self._writes.sync_time,
         )
-        if answer.granted and isinstance(answer, VoteResponse):
+        if response.granted and isinstance(response, VoteResponse):
             self.vote = sender
             self._timer.vote_granted(self._now)
             self._note(diagnostics.VoteGranted(self.term, sender))
-        self._writes.promise(sender, answer)
+        self._writes.promise(sender, response)
 
-    def _receive_vote_answer(self, answer: PreVoteResponse | VoteResponse, sender: NodeId) -> None:
-        if not answer.granted:
-            self._commit_if_matching(answer.commit, answer.commit_term, sender)
-        if self._ballot is not None and self._ballot.matches(answer):
-            self._ballot.sync_time = max(self._ballot.sync_time, answer.sync_time)
-            self._count_vote(sender, granted=answer.granted)
+    def _receive_vote_response(
+        self, response: PreVoteResponse | VoteResponse, sender: NodeId
+    ) -> None:
+        if not response.granted:
+            self._commit_if_matching(response.commit, response.commit_term, sender)
+        if self._tally is not None and self._tally.matches(response):
+            self._tally.sync_time = max(self._tally.sync_time, response.sync_time)
+            self._count_vote(sender, granted=response.granted)
 
     def _count_vote(self, voter: NodeId, *, granted: bool) -> None:
-        ballot = self._ballot
-        assert ballot is not None
-        ballot.record(voter, granted)
-        outcome = ballot.outcome(self.configuration)
+        tally = self._tally
+        assert tally is not None
+        tally.record(voter, granted)
+        outcome = tally.outcome(self.configuration)
         if outcome is VoteResult.WON:
-            self._voters_sync_time = ballot.sync_time
+            self._voters_sync_time = tally.sync_time
             self._adapt_timeout()
         match outcome:
-            case VoteResult.WON if ballot.is_pre_vote:
+            case VoteResult.WON if tally.is_pre_vote:
                 self._become_candidate(force=False)
             case VoteResult.WON:
                 self._become_leader()
@@ -709,7 +713,7 @@ class Raft:
         if not self._may_lead(sender):
             return
         self._commit_to(commit)
-        if self._ballot is not None and not self._may_lead(self.id):
+        if self._tally is not None and not self._may_lead(self.id):
             self._become_follower(self.term, None, "")
 
     # Follower.
@@ -718,17 +722,17 @@ class Raft:
         last_time = self.log.last_time
         if any(is_leap(entry.time, last_time, LOG_TIME_LEAP) for entry in message.entries):
             return
-        answer, cut = handle_append(self.log, message, self.commit)
+        response, cut = handle_append(self.log, message, self.commit)
         if cut is not None:
             self._note(diagnostics.LogTruncated(cut))
         self._adopt_configuration()
         commit = self.commit
-        if not answer.reject and self._may_lead(sender):
+        if not response.reject and self._may_lead(sender):
             # Entries beyond this append haven't been matched and may still be truncated.
-            self._commit_to(min(message.commit, answer.index))
+            self._commit_to(min(message.commit, response.index))
         # An append that only advanced the commit index needs no response.
-        if message.entries or answer.reject or self.commit == commit:
-            self._writes.promise(sender, answer)
+        if message.entries or response.reject or self.commit == commit:
+            self._writes.promise(sender, response)
 
     def _commit_from_heartbeat(self, commit: Index, sender: NodeId) -> None:
         """Adopt a heartbeat's commit index, which the leader caps at our match index."""
@@ -751,14 +755,14 @@ class Raft:
 
     # Leader.
 
-    def _receive_append_answer(self, answer: AppendResponse, sender: NodeId) -> None:
+    def _receive_append_response(self, response: AppendResponse, sender: NodeId) -> None:
         leadership = self.leadership
         if leadership is None:
             return
-        if not leadership.replication.append_answered(sender, answer, self.commit):
+        if not leadership.replication.on_append_response(sender, response, self.commit):
             return
         self._advance_commit(leadership)
-        if sender == leadership.transferee and leadership.replication.has_everything(sender):
+        if sender == leadership.transferee and leadership.replication.is_caught_up(sender):
             self._complete_transfer(leadership, sender)
 
     def _advance_commit(self, leadership: Leadership) -> None:

@@ -103,12 +103,12 @@ class ElectionTimer:
         """Restart the timer with the same timeout after granting a vote."""
         self.deadline = now + self._timeout
 
-    def leader_heard(self, now: float) -> None:
+    def on_leader_contact(self, now: float) -> None:
         """Restart the timer with the same timeout after hearing from the leader."""
         self.contact = now
         self.deadline = now + self._timeout
 
-    def hears_leader(self, now: float) -> bool:
+    def has_active_leader(self, now: float) -> bool:
         """Return whether a leader has been heard from within the last E/2."""
         return now - self.contact < self._settings.election_timeout_max / 2
 
@@ -138,7 +138,9 @@ class ElectionTimer:
         """
         if isinstance(request, VoteRequest) and request.force:
             return False
-        in_lease = leader is not None and (role is ElectionRole.LEADER or self.hears_leader(now))
+        in_lease = leader is not None and (
+            role is ElectionRole.LEADER or self.has_active_leader(now)
+        )
         held = in_lease and request.term > term
         return held or now < self._grant_after or stalled
 
@@ -171,7 +173,7 @@ def vote_response(
     is_free = state.vote == sender or (not state.vote and leader is None)
     is_ahead = is_pre_vote and request.term > state.term
     kind = PreVoteResponse if is_pre_vote else VoteResponse
-    if (is_free or is_ahead) and log.is_at_least(request.last_index, request.last_term):
+    if (is_free or is_ahead) and log.is_up_to_date(request.last_index, request.last_term):
         return kind(request.term, granted=True, sync_time=sync_time)
     return kind(state.term, False, *commit_position(log, state.commit))
 
@@ -210,12 +212,12 @@ class VoteTally:
             self.term, log.last_index, log.last_term, *commit_position(log, commit), force
         )
 
-    def matches(self, answer: PreVoteResponse | VoteResponse) -> bool:
+    def matches(self, response: PreVoteResponse | VoteResponse) -> bool:
         """Return whether `response` belongs to this election."""
-        if self.is_pre_vote != isinstance(answer, PreVoteResponse):
+        if self.is_pre_vote != isinstance(response, PreVoteResponse):
             return False
         # A granted pre-vote echoes the requested term, so this filters out stale grants.
-        return not answer.granted or answer.term == self.term
+        return not response.granted or response.term == self.term
 
     def record(self, voter: NodeId, granted: bool) -> None:
         """Count a voter's first response and ignore any duplicates."""

@@ -43,7 +43,7 @@ class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: int
     """The client's session, or 0 for commands that aren't deduplicated, such as opening one."""
     sequence: int
-    answered: int
+    acknowledged: int
     """The client has received the results of all sequence numbers up to this one."""
     body: bytes
 

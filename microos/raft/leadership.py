@@ -97,9 +97,9 @@ class Leadership:
             return ProposalDropped("transfer", self.transferee)
         if applied < self.pending_change:
             return ProposalRejected("pending")
-        refusal = configurations.rejection_reason(configuration, change)
-        if refusal:
-            return ProposalRejected(refusal)
+        reason = configurations.rejection_reason(configuration, change)
+        if reason:
+            return ProposalRejected(reason)
         return self._append_configuration(configurations.apply_change(configuration, change), now)
 
     def leave_joint(self, configuration: Configuration, *, applied: Index, now: float) -> None:
@@ -173,10 +173,10 @@ class Leadership:
         if now < self.quorum_deadline:
             return True
         self.quorum_deadline = now + self._settings.election_timeout_max / 2
-        answered = self.replication.quorum_answered(configuration)
+        responded = self.replication.is_quorum_active(configuration)
         if applied >= self.pending_change:
             self.replication.forget_removed(configuration)
-        if not answered:
+        if not responded:
             return False
         self.transferee = None
         return True
@@ -195,7 +195,7 @@ class Leadership:
             return False
         self.transferee = to
         self.quorum_deadline = now + self._settings.election_timeout_max / 2
-        if self.replication.has_everything(to):
+        if self.replication.is_caught_up(to):
             return True
         self.replication.schedule(to, empty=True)
         return False

@@ -76,8 +76,8 @@ class RaftLog:
         self._configurations = [(mark.index, mark.configuration) if mark else (0, configuration)]
         """(index, configuration) pairs, oldest first. The first is always committed."""
         self._extend(kept)
-        self.stable = self.handed = self.last_index
-        self._pending_handed = True
+        self.stable = self.submitted = self.last_index
+        self._pending_submitted = True
 
     # Queries.
 
@@ -165,7 +165,7 @@ class RaftLog:
             first -= 1
         return Index(first)
 
-    def newest_not_above(self, index: Index, term: Term) -> tuple[Index, Term]:
+    def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the index and term of the last entry up to `index` with a term of at most `term`.
 
         This lets the leader find where two logs diverge with one probe per term (end of
@@ -187,7 +187,7 @@ class RaftLog:
             return Index(self._offset), self._offset_term
         return Index(max(0, self._offset - 1)), Term(0)
 
-    def is_at_least(self, last_index: Index, last_term: Term) -> bool:
+    def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
         """Return whether a log with this last entry is at least as up-to-date as ours (§3.6.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
@@ -228,8 +228,8 @@ class RaftLog:
         self._configurations = [(mark.index, mark.configuration)]
         self._offset, self._offset_term, self._offset_time = mark.index, mark.term, mark.time
         self.mark = self.pending = mark
-        self.stable = self.handed = mark.index
-        self._pending_handed = False
+        self.stable = self.submitted = mark.index
+        self._pending_submitted = False
 
     def compact(self, mark: SnapshotMark, first: Index) -> bool:
         """Discard the entries before `first`, and return whether there were any.
@@ -252,18 +252,18 @@ class RaftLog:
 
     # Storage.
 
-    def hand_out(self) -> tuple[tuple[RaftEntry, ...], SnapshotMark | None]:
+    def take_batch(self) -> tuple[tuple[RaftEntry, ...], SnapshotMark | None]:
         """Return the entries and snapshot that storage still needs, and mark them as submitted."""
-        entries = tuple(self._entries[self.handed - self._offset :])
-        snapshot = None if self._pending_handed else self.pending
-        self.handed = self.last_index
-        self._pending_handed = True
+        entries = tuple(self._entries[self.submitted - self._offset :])
+        snapshot = None if self._pending_submitted else self.pending
+        self.submitted = self.last_index
+        self._pending_submitted = True
         return entries, snapshot
 
     def persisted(self, index: Index, term: Term) -> None:
         """Mark the log as durable up to (index, term), provided that it still has that entry."""
         if index > self.stable and self.term(index) == term:
-            assert index <= self.handed
+            assert index <= self.submitted
             self.stable = index
 
     def restored(self, index: Index) -> None:
@@ -276,7 +276,7 @@ class RaftLog:
 
         Cost: O(1), because entries are checked as they are appended.
         """
-        assert self._offset <= self.stable <= self.handed <= self.last_index
+        assert self._offset <= self.stable <= self.submitted <= self.last_index
         assert (self._offset == 0) == (self._offset_term == 0)
         if self._offset:
             assert self.mark is not None
@@ -298,7 +298,7 @@ class RaftLog:
     def _truncate(self, index: Index) -> Index:
         del self._entries[index - self._offset - 1 :]
         self.stable = min(self.stable, Index(index - 1))
-        self.handed = min(self.handed, Index(index - 1))
+        self.submitted = min(self.submitted, Index(index - 1))
         while self._configurations[-1][0] >= index:
             self._configurations.pop()
         return index

@@ -42,7 +42,7 @@ class PendingWrites:
 
     def __init__(self, hard_state: HardState, *, stall_after: float) -> None:
         """Start from the durable `hard_state`, with no batches in flight."""
-        self.handed = hard_state
+        self.submitted = hard_state
         """The hard state most recently submitted to storage."""
         self.batches: deque[InflightBatch] = deque()
         self.stall_reported = False
@@ -66,14 +66,14 @@ class PendingWrites:
         """Whether any promises were made in this turn."""
         return bool(self._new_promises)
 
-    def hand_out(self, state: HardState, log: RaftLog, now: float) -> PersistBatch | None:
+    def take_batch(self, state: HardState, log: RaftLog, now: float) -> PersistBatch | None:
         """Return the changes to `log` and `state` as a batch, or None if none needs persisting."""
-        entries, snapshot = log.hand_out()
-        voted = (state.term, state.vote) != (self.handed.term, self.handed.vote)
+        entries, snapshot = log.take_batch()
+        voted = (state.term, state.vote) != (self.submitted.term, self.submitted.vote)
         if not entries and snapshot is None and not voted:
             return None
-        changed = state != self.handed
-        self.handed = state
+        changed = state != self.submitted
+        self.submitted = state
         self._number += 1
         # Each batch confirms the whole log in the current term, so the next one covers whatever an
         # overwritten or earlier batch no longer can (the ABA race described in etcd-io/raft).

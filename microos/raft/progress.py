@@ -162,7 +162,7 @@ class FollowerProgress:
             self.paused = True
         self.sent_commit = commit
 
-    def can_move_commit(self, commit: Index) -> bool:
+    def can_bump_commit(self, commit: Index) -> bool:
         """Return whether an append would advance the follower's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 

@@ -46,12 +46,12 @@ def vote_result(voters: Sequence[NodeId], votes: Mapping[NodeId, bool]) -> VoteR
     """
     if not voters:
         return VoteResult.WON
-    wanted = majority(len(voters))
+    needed = majority(len(voters))
     granted = sum(votes.get(voter) is True for voter in voters)
-    refused = sum(votes.get(voter) is False for voter in voters)
-    if granted >= wanted:
+    rejected = sum(votes.get(voter) is False for voter in voters)
+    if granted >= needed:
         return VoteResult.WON
-    if len(voters) - refused < wanted:
+    if len(voters) - rejected < needed:
         return VoteResult.LOST
     return VoteResult.PENDING
 

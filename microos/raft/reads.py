@@ -56,10 +56,10 @@ class ReadIndexQueue:
         self._reads_in_rounds = 0
         self._echoed: dict[NodeId, int] = {}
         self._number = nonce
-        self._asked: dict[int, tuple[int, float]] = {}
+        self._forwarded: dict[int, tuple[int, float]] = {}
 
     def __len__(self) -> int:
-        return len(self._waiting) + self._reads_in_rounds + len(self._asked)
+        return len(self._waiting) + self._reads_in_rounds + len(self._forwarded)
 
     @property
     def waiting(self) -> bool:
@@ -106,32 +106,32 @@ class ReadIndexQueue:
 
     # Follower or learner.
 
-    def ask(self, context: int, now: float) -> int | None:
+    def forward(self, context: int, now: float) -> int | None:
         """Register a forwarded read and return its request number, or None if at the limit."""
         if len(self) >= READS_MAX:
             return None
         self._number += 1
-        self._asked[self._number] = (context, now)
+        self._forwarded[self._number] = (context, now)
         return self._number
 
-    def answered(self, number: int) -> int | None:
+    def resolve(self, number: int) -> int | None:
         """Remove the request `number` and return its context, or None if it is unknown."""
-        asked = self._asked.pop(number, None)
+        asked = self._forwarded.pop(number, None)
         return None if asked is None else asked[0]
 
     @property
     def oldest(self) -> float | None:
         """When the oldest outstanding request was made, or None if there is none."""
-        return next(iter(self._asked.values()))[1] if self._asked else None
+        return next(iter(self._forwarded.values()))[1] if self._forwarded else None
 
     def expire(self, now: float, timeout: float) -> list[int]:
         """Remove the requests that are `timeout` seconds old, and return their contexts."""
         contexts: list[int] = []
-        while self._asked:
-            number, (context, asked_at) = next(iter(self._asked.items()))
+        while self._forwarded:
+            number, (context, asked_at) = next(iter(self._forwarded.items()))
             if asked_at + timeout > now:
                 break
-            del self._asked[number]
+            del self._forwarded[number]
             contexts.append(context)
         return contexts
 
@@ -141,12 +141,12 @@ class ReadIndexQueue:
         """Drop all reads after a role or leader change, and return the local ones' contexts."""
         reads = [*self._waiting, *(read for round in self._rounds for read in round.reads)]
         contexts = [read.context for read in reads if read.requester is None]
-        contexts.extend(context for context, _ in self._asked.values())
+        contexts.extend(context for context, _ in self._forwarded.values())
         self._waiting.clear()
         self._rounds.clear()
         self._reads_in_rounds = 0
         self._echoed.clear()
-        self._asked.clear()
+        self._forwarded.clear()
         return contexts
 
     def check(self) -> None:

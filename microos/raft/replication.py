@@ -170,47 +170,47 @@ class LogReplication:
 
     # Responses.
 
-    def append_answered(self, node_id: NodeId, answer: AppendResponse, commit: Index) -> bool:
+    def on_append_response(self, node_id: NodeId, response: AppendResponse, commit: Index) -> bool:
         """Process a follower's response, and return whether the commit index may advance."""
         progress = self.progress.get(node_id)
         if progress is None:
             return False
         progress.active = True
-        if answer.reject:
-            self._rejected(node_id, progress, answer)
+        if response.reject:
+            self._rejected(node_id, progress, response)
             return False
         # A follower cannot have entries that the leader lacks.
-        if answer.index > self._log.last_index:
+        if response.index > self._log.last_index:
             return False
         # A successful probe starts replication even if it acknowledges nothing new.
-        is_new = progress.acknowledge(answer.index)
+        is_new = progress.acknowledge(response.index)
         if not is_new and not (
-            progress.state is ProgressState.PROBE and answer.index == progress.match
+            progress.state is ProgressState.PROBE and response.index == progress.match
         ):
             return False
         if progress.state is ProgressState.REPLICATE:
-            progress.window.free(answer.index)
+            progress.window.free(response.index)
             progress.paused = False
         elif progress.state is ProgressState.PROBE or progress.match + 1 >= self._log.first_index:
             progress.become_replicate()
-        empty = progress.can_move_commit(commit)
+        empty = progress.can_bump_commit(commit)
         if empty or progress.next <= self._log.last_index:
             self.schedule(node_id, empty=empty)
         return True
 
     def _rejected(
-        self, node_id: NodeId, progress: FollowerProgress, answer: AppendResponse
+        self, node_id: NodeId, progress: FollowerProgress, response: AppendResponse
     ) -> None:
-        hint = answer.hint_index
-        if answer.hint_term:
-            hint, _ = self._log.newest_not_above(hint, answer.hint_term)
+        hint = response.hint_index
+        if response.hint_term:
+            hint, _ = self._log.find_conflict_by_term(hint, response.hint_term)
         replicated = progress.state is ProgressState.REPLICATE
-        if progress.reject(answer.index, hint):
+        if progress.reject(response.index, hint):
             if replicated:
                 self._note(FollowerProbeStarted(node_id, progress.next))
             self.schedule(node_id, empty=True)
 
-    def heartbeat_answered(self, node_id: NodeId) -> None:
+    def on_heartbeat_response(self, node_id: NodeId) -> None:
         """Mark the follower as active and resume sending to it."""
         progress = self.progress.get(node_id)
         if progress is None:
@@ -252,7 +252,7 @@ class LogReplication:
         index = Index(joint_quorum_index(configuration, match))
         return index if self._log.term(index) == self._term else None
 
-    def quorum_answered(self, configuration: Configuration) -> bool:
+    def is_quorum_active(self, configuration: Configuration) -> bool:
         """Return whether a quorum has responded since the last call, and reset the flags."""
         votes = {
             node_id: node_id == self._id or self.progress[node_id].active
@@ -262,7 +262,7 @@ class LogReplication:
             progress.active = False
         return joint_vote_result(configuration, votes) is VoteResult.WON
 
-    def has_everything(self, node_id: NodeId) -> bool:
+    def is_caught_up(self, node_id: NodeId) -> bool:
         progress = self.progress.get(node_id)
         return progress is not None and progress.match == self._log.last_index
 
@@ -307,7 +307,7 @@ def handle_append(
     if log.term(append.previous_index) == append.previous_term:
         cut = log.merge(append.entries, commit)
         return AppendResponse(append.term, Index(append.previous_index + len(append.entries))), cut
-    hint, term = log.newest_not_above(append.previous_index, append.previous_term)
+    hint, term = log.find_conflict_by_term(append.previous_index, append.previous_term)
     rejected = AppendResponse(
         append.term, append.previous_index, reject=True, hint_index=hint, hint_term=term
     )

@@ -158,9 +158,9 @@ class SessionEnded(msgspec.Struct, frozen=True):
 
 
 class _SessionState(msgspec.Struct):
-    answered: int = 0
+    acknowledged: int = 0
     """The client has received the results of all sequence numbers up to this one."""
-    kept: dict[int, bytes] = msgspec.field(default_factory=dict)
+    results: dict[int, bytes] = msgspec.field(default_factory=dict)
     """At most `limits.SESSION_WINDOW` results above `acknowledged`, keyed by sequence number."""
 
 
@@ -169,8 +169,8 @@ class SessionSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
     session: SessionId
     info: SessionInfo
-    answered: int
-    kept: tuple[tuple[int, bytes], ...]
+    acknowledged: int
+    results: tuple[tuple[int, bytes], ...]
 
 
 class SessionTable:
@@ -193,21 +193,21 @@ class SessionTable:
         record = self._sessions.get(session)
         if record is None:
             return _expired(session)
-        if command.answered > record.answered:
-            record.answered = command.answered
-            for sequence in [s for s in record.kept if s <= command.answered]:
-                del record.kept[sequence]
-        if command.sequence <= record.answered:
+        if command.acknowledged > record.acknowledged:
+            record.acknowledged = command.acknowledged
+            for sequence in [s for s in record.results if s <= command.acknowledged]:
+                del record.results[sequence]
+        if command.sequence <= record.acknowledged:
             return rejected(
                 "RejectedError",
                 "answered",
-                f"expected a sequence above {record.answered}, because earlier commands are "
+                f"expected a sequence above {record.acknowledged}, because earlier commands are "
                 f"answered; found {command.sequence}",
             )
-        kept = record.kept.get(command.sequence)
-        if kept is not None:
-            return kept
-        if len(record.kept) >= limits.SESSION_WINDOW:
+        results = record.results.get(command.sequence)
+        if results is not None:
+            return results
+        if len(record.results) >= limits.SESSION_WINDOW:
             # Report this as uncertain, not overloaded, because a later duplicate may be accepted.
             return rejected(
                 "UncertainError",
@@ -217,14 +217,14 @@ class SessionTable:
             )
         return None
 
-    def keep(self, command: LogCommand, result: bytes) -> bytes:
+    def cache_result(self, command: LogCommand, result: bytes) -> bytes:
         """Cache the result of an applied command, and return the response for the client."""
         session = SessionId(command.session)
         record = self._sessions.get(session)
         if record is None:
             return result  # The command closed its own session.
-        assert command.sequence > record.answered
-        assert command.sequence not in record.kept
+        assert command.sequence > record.acknowledged
+        assert command.sequence not in record.results
         if len(result) > limits.CACHED_RESULT_MAX:
             result = rejected(
                 "UncertainError",
@@ -232,15 +232,15 @@ class SessionTable:
                 f"the command was applied, but its result of {len(result)} bytes exceeds the "
                 f"limit of {limits.CACHED_RESULT_MAX} bytes",
             )
-        record.kept[command.sequence] = result
+        record.results[command.sequence] = result
         return result
 
-    def answer(self, session: SessionId, sequence: int) -> bytes | None:
+    def cached_result(self, session: SessionId, sequence: int) -> bytes | None:
         """Return the cached result of a command, or None if it hasn't been applied yet."""
         record = self._sessions.get(session)
         if record is None:
             return _expired(session)
-        return record.kept.get(sequence)
+        return record.results.get(sequence)
 
     # System machine commands. Each returns (result, events).
 
@@ -300,7 +300,7 @@ class SessionTable:
     def snapshot(self) -> tuple[SessionSnapshot, ...]:
         return tuple(
             SessionSnapshot(
-                session, self._infos[session], record.answered, tuple(record.kept.items())
+                session, self._infos[session], record.acknowledged, tuple(record.results.items())
             )
             for session, record in self._sessions.items()
         )
@@ -318,15 +318,17 @@ class SessionTable:
         self._infos.clear()
         for session in frozen:
             self._infos[session.session] = session.info
-            self._sessions[session.session] = _SessionState(session.answered, dict(session.kept))
+            self._sessions[session.session] = _SessionState(
+                session.acknowledged, dict(session.results)
+            )
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(sessions and cached results)."""
         assert len(self._sessions) <= limits.SESSIONS_MAX
         assert list(self._sessions) == list(self._infos) == sorted(self._sessions)
         for record in self._sessions.values():
-            assert len(record.kept) <= limits.SESSION_WINDOW
-            assert all(sequence > record.answered for sequence in record.kept)
+            assert len(record.results) <= limits.SESSION_WINDOW
+            assert all(sequence > record.acknowledged for sequence in record.results)
 
 
 def _expired(session: SessionId) -> bytes:

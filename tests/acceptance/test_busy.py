@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import microos
-from microos._net.link import PROBE_WAIT, SILENCE
+from microos._net.link import IDLE_BEFORE_PROBE, PROBE_WAIT
 from microos.errors import NoMemberError, UncertainError
 from microos.service._service import Service
 from tests.acceptance.test_client import start_client
@@ -21,7 +21,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 CALLER, CALLEE, SPARE = 2, 3, 1
-PAUSE = 3 * (SILENCE + PROBE_WAIT)
+PAUSE = 3 * (IDLE_BEFORE_PROBE + PROBE_WAIT)
 
 
 class Solver:
@@ -188,7 +188,9 @@ def test_a_stream_without_a_deadline_ends_when_a_paused_host_vanishes(lost: int)
             cluster.partition([lost], [n for n in range(4) if n != lost])
 
             survivor = CALLER + CALLEE - lost
-            await cluster.wait_until(lambda: survivor in solver.ended, SILENCE + PROBE_WAIT)
+            await cluster.wait_until(
+                lambda: survivor in solver.ended, IDLE_BEFORE_PROBE + PROBE_WAIT
+            )
             nursery.cancel_scope.cancel()
 
     run_cluster(scenario, 4, seeds=2, first=2, services=solver)

@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId
 from microos._net.diagnostics import LinkLost
-from microos._net.link import PROBE_WAIT, SILENCE
+from microos._net.link import IDLE_BEFORE_PROBE, PROBE_WAIT
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -413,7 +413,7 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
         for id in (0, 1):
             assert answers[id] == (2, id)
         # A call to a machine that vanished ends with its connection, not with gossip's verdict.
-        assert cluster.now <= crashed + (SILENCE + PROBE_WAIT if silent else 0.0) + 1.0
+        assert cluster.now <= crashed + (IDLE_BEFORE_PROBE + PROBE_WAIT if silent else 0.0) + 1.0
 
     run_cluster(scenario, 3, seed=11, services=work)
 
@@ -654,7 +654,7 @@ def test_half_open_connection_is_detected(both: bool) -> None:
                 if note.at >= begun
             )
 
-        bound = SILENCE + PROBE_WAIT + 0.1
+        bound = IDLE_BEFORE_PROBE + PROBE_WAIT + 0.1
         await cluster.wait_until(
             lambda: found(0, one) and (found(1, other) or not both), bound, "the lost link is noted"
         )

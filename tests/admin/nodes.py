@@ -455,9 +455,9 @@ async def serving(
     """
     listener = await network.listen(Address("127.0.0.1", 0))
     me = Hello(NodeId("f" * 32), BootId(1), "a", listener.address, label)
-    sealer = None
+    tls_factory = None
     if key is not None:
-        sealer = TlsContext(
+        tls_factory = TlsContext(
             Keyring((key,), label), label=label, name="a", node=me.node_id, entropy=os.urandom
         )
     errors: list[Exception] = []
@@ -474,7 +474,7 @@ async def serving(
         on_error=lambda source, error: errors.append(error),
         on_control=node.server.serve,
         admit=lambda hello, key: "",
-        sealer=sealer,
+        tls_factory=tls_factory,
     )
     listeners: list[StreamListener] = [listener]
     if has_socket:

@@ -324,7 +324,7 @@ def test_join_is_answered_with_the_whole_table() -> None:
     node.receive(PushPull(0, True, True, [alive("c")]), sender("c", link=True), 0.1)
 
     [answer] = [m for to, m in node.take().streams if isinstance(m, PushPull) and to == "c"]
-    assert not answer.wants
+    assert not answer.needs_reply
     assert {r.node_id for r in answer.records if isinstance(r, AliveUpdate)} == {
         "me",
         "a",

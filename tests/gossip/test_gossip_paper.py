@@ -80,7 +80,7 @@ def test_lifeguard_suspicion_timeout_decays_logarithmically() -> None:
     for confirmations in range(4):
         share = math.log(confirmations + 1) / math.log(4)
         expected = max(2.0, 12.0 - 10.0 * share)
-        found = timeout(confirmations, wanted=3, base=2.0, ceiling=12.0)
+        found = timeout(confirmations, expected=3, base=2.0, ceiling=12.0)
         assert found == pytest.approx(expected)
 
 

@@ -90,7 +90,7 @@ class RandomMessages:
         size = rng.choice([0, 0, 5])
         match rng.randrange(5):
             case 0:
-                brief = rng.choice([b"", b"brief"])
+                inline_record = rng.choice([b"", b"brief"])
                 hash = rng.choice([0, 7, 8])
                 return AliveUpdate(
                     self.node(),
@@ -102,7 +102,7 @@ class RandomMessages:
                     {},
                     hash,
                     size,
-                    brief,
+                    inline_record,
                 )
             case 1:
                 kind = EvidenceKind(rng.randrange(2))

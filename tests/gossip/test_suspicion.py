@@ -10,12 +10,12 @@ LAN = GossipSettings()
 
 
 def suspicion(
-    *, wanted: int = 3, base: float = 2.0, ceiling: float = 12.0, since: float = 100.0
+    *, expected: int = 3, base: float = 2.0, ceiling: float = 12.0, since: float = 100.0
 ) -> Suspicion:
     return Suspicion(
         Incarnation(1),
         since=since,
-        wanted=wanted,
+        expected=expected,
         base=base,
         ceiling=ceiling,
         accusers={NodeId("a")},
@@ -34,13 +34,13 @@ def suspicion(
 )
 # Source: hashicorp/memberlist, suspicion_test.go.
 def test_remaining_timeout_matches_memberlist(
-    wanted: int,
+    expected: int,
     base: float,
     ceiling: float,
     elapsed: tuple[int, ...],
     remaining: tuple[float, ...],
 ) -> None:
-    suspect = suspicion(wanted=wanted, base=base, ceiling=ceiling, since=0.0)
+    suspect = suspicion(expected=expected, base=base, ceiling=ceiling, since=0.0)
 
     for count, (passed, left) in enumerate(zip(elapsed, remaining, strict=True)):
         if count:
@@ -80,7 +80,7 @@ def test_fourth_confirmation_is_not_counted() -> None:
 def test_one_refusal_reduces_the_timeout_to_the_minimum() -> None:
     suspect = suspicion()
 
-    assert suspect.refuse(NodeId("a"), 100.0)
+    assert suspect.add_refused(NodeId("a"), 100.0)
 
     assert suspect.deadline == 102.0
     assert not suspect.proven
@@ -89,8 +89,8 @@ def test_one_refusal_reduces_the_timeout_to_the_minimum() -> None:
 def test_two_refusals_prove_a_death_after_a_short_wait() -> None:
     suspect = suspicion()
 
-    suspect.refuse(NodeId("a"), 100.0)
-    suspect.refuse(NodeId("b"), 100.1)
+    suspect.add_refused(NodeId("a"), 100.0)
+    suspect.add_refused(NodeId("b"), 100.1)
 
     assert suspect.proven
     assert suspect.deadline == pytest.approx(100.2)
@@ -98,8 +98,8 @@ def test_two_refusals_prove_a_death_after_a_short_wait() -> None:
 
 def test_ack_cancels_the_effect_of_refusals() -> None:
     suspect = suspicion()
-    suspect.refuse(NodeId("a"), 100.0)
-    suspect.refuse(NodeId("b"), 100.1)
+    suspect.add_refused(NodeId("a"), 100.0)
+    suspect.add_refused(NodeId("b"), 100.1)
 
     suspect.responded = True
 
@@ -108,11 +108,13 @@ def test_ack_cancels_the_effect_of_refusals() -> None:
 
 @pytest.mark.prop
 @settings(max_examples=60)
-@given(wanted=st.integers(1, 50), base=st.floats(0.01, 60.0), spread=st.floats(0.0, 600.0))
+@given(expected=st.integers(1, 50), base=st.floats(0.01, 60.0), spread=st.floats(0.0, 600.0))
 def test_more_confirmations_never_extend_the_timeout(
-    wanted: int, base: float, spread: float
+    expected: int, base: float, spread: float
 ) -> None:
-    waits = [timeout(c, wanted=wanted, base=base, ceiling=base + spread) for c in range(wanted + 1)]
+    waits = [
+        timeout(c, expected=expected, base=base, ceiling=base + spread) for c in range(expected + 1)
+    ]
 
     assert waits == sorted(waits, reverse=True)
     assert waits[0] == base + spread

@@ -64,7 +64,7 @@ class Node:
             on_error=self._on_error,
             on_control=self._control,
             admit=lambda hello, key: self.refuse,
-            sealer=None if keyring is None else self.tls(keyring),
+            tls_factory=None if keyring is None else self.tls(keyring),
         )
 
     def tls(self, keyring: Keyring) -> TlsContext:

@@ -27,15 +27,15 @@ ANY = Address("127.0.0.1", 0)
 
 @pytest.fixture(params=["system", "memory", "system, encrypted", "memory, encrypted"])
 async def network(request: pytest.FixtureRequest) -> AsyncIterator[Network]:
-    kind, _, is_sealed = request.param.partition(", ")
+    kind, _, is_encrypted = request.param.partition(", ")
     with trio.fail_after(10.0):
         network: Network = (
             SystemNetwork() if kind == "system" else MemoryNetwork(PlainRules()).host("h")
         )
-        yield Sealed(network) if is_sealed else network
+        yield EncryptedNetwork(network) if is_encrypted else network
 
 
-class Sealed:
+class EncryptedNetwork:
     """A network for which `_connect` adds TLS to both streams."""
 
     def __init__(self, network: Network) -> None:
@@ -56,7 +56,7 @@ async def _connect(network: Network) -> tuple[StreamListener, ByteStream, ByteSt
     listener = await network.listen(ANY)
     ours: ByteStream = await network.dial(listener.address)
     theirs: ByteStream = await listener.accept()
-    if isinstance(network, Sealed):
+    if isinstance(network, EncryptedNetwork):
         ends: list[ByteStream] = [ours, theirs]
 
         async def wrap(end: int, session: TlsSession) -> None:

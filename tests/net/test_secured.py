@@ -15,7 +15,14 @@ from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import certificates, wire
-from microos._net.handshake import Bye, HandshakeConnection, Hello, UseLink, introduce, link_frame
+from microos._net.handshake import (
+    Bye,
+    HandshakeConnection,
+    Hello,
+    UseLink,
+    exchange_hellos,
+    link_frame,
+)
 from microos._net.links import FOREIGN_INTERVAL, HANDSHAKE_TIMEOUT
 from microos._net.network import LOCAL, ByteStream
 from microos._net.tls import TlsContext
@@ -81,16 +88,16 @@ async def test_plain_connection_is_rejected_with_a_reason(
 async def test_node_with_a_secret_and_node_without_do_not_connect(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    sealed, plain = await sim.node("a", 1), await sim.node("b", 2, keys=())
+    encrypted, plain = await sim.node("a", 1), await sim.node("b", 2, keys=())
 
-    from_plain = await plain.links.dial(sealed.address, None, 1.0)
-    from_sealed = await sealed.links.dial(plain.address, None, 1.0)
+    from_plain = await plain.links.dial(encrypted.address, None, 1.0)
+    from_encrypted = await encrypted.links.dial(plain.address, None, 1.0)
     await trio.sleep(2.0)
 
     assert from_plain.outcome == "rejected:plain"
-    assert from_sealed.outcome == "reset"
-    assert sealed.ups == plain.ups == []
-    assert (sealed.foreign, plain.foreign) == (["plain"], ["encrypted"])
+    assert from_encrypted.outcome == "reset"
+    assert encrypted.ups == plain.ups == []
+    assert (encrypted.foreign, plain.foreign) == (["plain"], ["encrypted"])
     assert plain.count("encrypted") == 1
 
 
@@ -99,8 +106,8 @@ async def test_nodes_with_different_keys_do_not_connect(
 ) -> None:
     a, b = await sim.node("a", 1), await sim.node("b", 2, keys=(B,))
 
-    for dialler, other in ((a, b), (b, a)):
-        result = await dialler.links.dial(other.address, None, 1.0)
+    for dialer, other in ((a, b), (b, a)):
+        result = await dialer.links.dial(other.address, None, 1.0)
         assert result.outcome == "rejected:unauthenticated"
     await trio.sleep(2.0)
 
@@ -132,7 +139,7 @@ async def test_dialler_must_match_its_certificate(
 
     connection = await outsider(sim, node)
     await connection.start_tls(tls("t").dial(), SystemClock())
-    answer = await introduce(connection, LABEL, HELLO)
+    answer = await exchange_hellos(connection, LABEL, HELLO)
 
     assert answer == Bye("identity")
     assert node.ups == []
@@ -147,7 +154,9 @@ async def test_dialler_cannot_claim_to_be_another_service(
     for service, accepted in (("web", True), ("bank", False)):
         connection = await outsider(sim, node)
         await connection.start_tls(tls("s", name="web").dial(), SystemClock())
-        answer = await introduce(connection, LABEL, msgspec.structs.replace(HELLO, service=service))
+        answer = await exchange_hellos(
+            connection, LABEL, msgspec.structs.replace(HELLO, service=service)
+        )
         assert isinstance(answer, Hello) == accepted, answer
 
 
@@ -182,7 +191,7 @@ async def test_command_line_certificate_cannot_open_a_link(
 
     connection = await outsider(sim, node)
     await connection.start_tls(tls(certificates.CONTROL).dial(), SystemClock())
-    answer = await introduce(connection, LABEL, HELLO)
+    answer = await exchange_hellos(connection, LABEL, HELLO)
 
     assert answer == Bye("identity")
     assert node.ups == []

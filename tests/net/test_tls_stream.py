@@ -64,7 +64,7 @@ async def streams() -> tuple[ByteStream, ByteStream]:
 
 
 async def handshake(
-    dialler: OpenSslSession, acceptor: OpenSslSession, *, head_size: int = 0
+    dialer: OpenSslSession, acceptor: OpenSslSession, *, head_size: int = 0
 ) -> Results:
     """Run a handshake; return the stream or the exception of each side."""
     ours, theirs = await streams()
@@ -79,7 +79,7 @@ async def handshake(
             await stream.aclose()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(run_side, "a", ours, dialler, 0)
+        nursery.start_soon(run_side, "a", ours, dialer, 0)
         nursery.start_soon(run_side, "b", theirs, acceptor, head_size)
     return results["a"], results["b"]
 

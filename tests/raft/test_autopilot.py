@@ -91,7 +91,9 @@ def test_a_full_group_takes_another_node_only_for_a_lost_one() -> None:
     def full(
         learners: str, **members: MemberHealth
     ) -> ConfigurationChange | LeadershipTransfer | None:
-        return next_action(msgspec.structs.replace(view("abc", learners, **members), copies=4))
+        return next_action(
+            msgspec.structs.replace(view("abc", learners, **members), log_replicas=4)
+        )
 
     assert full("d", e=ALIVE, f=ALIVE) is None
     assert full("", e=ALIVE, f=MemberHealth("alive", LONG_AGO - 1.0)) == change(learn="f")
@@ -265,11 +267,11 @@ def test_other_zones_and_hosts_are_preferred_then_the_nodes_up_for_longest() -> 
     )
     assert grown == change("bcde")
     three = msgspec.structs.replace(
-        view("a", "bcde", a=a, b=same_zone, c=same_host, d=elsewhere, e=older), wanted=3
+        view("a", "bcde", a=a, b=same_zone, c=same_host, d=elsewhere, e=older), desired=3
     )
     assert next_action(three) == change("ce")
     hosts = view("a", "bcd", a=at("", "x"), b=at("", "x", 0.0), c=at("", "y"), d=at("", "z"))
-    assert next_action(msgspec.structs.replace(hosts, wanted=3)) == change("cd")
+    assert next_action(msgspec.structs.replace(hosts, desired=3)) == change("cd")
     assert next_action(view("abc", "d", a=a, b=same_zone, c=at("3", "w"), d=elsewhere)) == change(
         "d", learn="b"
     )
@@ -292,7 +294,7 @@ def test_no_region_has_more_voters_than_it_must() -> None:
 def test_a_region_without_a_copy_of_the_log_gets_one_and_then_a_voter() -> None:
     zones = {name: "eu" if name < "e" else "us" for name in "abcdefg"}
     nodes = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
-    current = msgspec.structs.replace(view("abc", "d", **nodes), copies=4)
+    current = msgspec.structs.replace(view("abc", "d", **nodes), log_replicas=4)
 
     assert settled(current) == Configuration(voters=ids("ace"), learners=ids("f"))
 
@@ -300,20 +302,20 @@ def test_a_region_without_a_copy_of_the_log_gets_one_and_then_a_voter() -> None:
 def test_copies_of_the_log_are_spread_over_the_zones_of_a_region() -> None:
     zones = {name: "eu/a" if name < "f" else "eu/b" for name in NODES}
     nodes = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
-    current = msgspec.structs.replace(view("abc", "de", **nodes), copies=5, wanted=3)
+    current = msgspec.structs.replace(view("abc", "de", **nodes), log_replicas=5, desired=3)
 
     assert settled(current) == Configuration(voters=ids("acf"), learners=ids("bg"))
 
 
 def test_a_fixed_number_of_voters_is_kept() -> None:
-    three = msgspec.structs.replace(view("abcde"), wanted=3)
+    three = msgspec.structs.replace(view("abcde"), desired=3)
 
     assert next_action(three) == change(learn="de")
-    assert next_action(msgspec.structs.replace(view("abc", "de"), wanted=3)) is None
+    assert next_action(msgspec.structs.replace(view("abc", "de"), desired=3)) is None
 
 
 def test_the_leader_never_demotes_itself() -> None:
-    led_by_the_last = msgspec.structs.replace(view("abcde"), wanted=3, me=NodeId("e"))
+    led_by_the_last = msgspec.structs.replace(view("abcde"), desired=3, me=NodeId("e"))
 
     assert next_action(led_by_the_last) == change(learn="cd")
 
@@ -347,10 +349,10 @@ def views(draw: st.DrawFn, *, calm: bool = False) -> AutopilotInput:
         n: msgspec.structs.replace(m, durable=draw(durable), zone=draw(_zones), host=draw(_zones))
         for n, m in members.items()
     }
-    wanted = draw(st.sampled_from([0, 0, 1, 3, 5]))
+    desired = draw(st.sampled_from([0, 0, 1, 3, 5]))
     if calm:
         gone = {n: HERE if m.state == "alive" else SILENT for n, m in members.items()}
-        return msgspec.structs.replace(base, members=members, wanted=wanted, progress=gone)
+        return msgspec.structs.replace(base, members=members, desired=desired, progress=gone)
     state = draw(st.sampled_from(["alive", "alive", "stopped", "left"]))
     members[NodeId("a")] = msgspec.structs.replace(members[NodeId("a")], state=state)
     progress = {n: draw(st.sampled_from([HERE, HERE, HERE, LAGGING, SILENT])) for n in members}
@@ -358,7 +360,7 @@ def views(draw: st.DrawFn, *, calm: bool = False) -> AutopilotInput:
         base,
         members=members,
         progress=progress,
-        wanted=wanted,
+        desired=desired,
         healthy_since=draw(st.sampled_from([LONG_AGO, NOW - 1.0])),
     )
 
@@ -435,7 +437,7 @@ def test_every_group_with_a_majority_converges(current: AutopilotInput) -> None:
     assert sorted((*voters, *learners)) == sorted((*alive, *dead))
     eligible = [node for node in alive if current.members[node].durable] or alive
     assert {*voters} <= {*eligible, *dead}
-    assert len(voters) == voters_for(len(eligible) + len(dead), current.wanted)
+    assert len(voters) == voters_for(len(eligible) + len(dead), current.desired)
     if dead:  # Kept, because no node could replace it.
         assert len(dead) == 1
         assert not {*learners} & {*eligible}

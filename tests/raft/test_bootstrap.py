@@ -75,7 +75,7 @@ class Simulation:
         seen = {
             s: node(s) for s in self.acceptors if s in self.reachable[acceptor] and s in self.up
         }
-        self.up[acceptor].seen(seen, sorted(seen.values()), self.now)
+        self.up[acceptor].update_reachable(seen, sorted(seen.values()), self.now)
 
     def update_all_reachable(self) -> None:
         for acceptor in list(self.up):
@@ -192,7 +192,7 @@ def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
     heard = InitialCluster(b"x" * 16, 1)
     core = sim.up[sim.acceptors[0]]
 
-    core.heard(heard, sim.now)
+    core.cluster_discovered(heard, sim.now)
 
     assert core.take().bootstrapped == heard
     assert core.take().bootstrapped is None
@@ -204,7 +204,7 @@ def test_the_voters_are_known_if_gossip_reports_the_accepted_cluster() -> None:
     state = BootstrapState(FIVE[:3], PaxosBallot(1, 0), PaxosBallot(1, 0), cluster)
     core = bootstrap_of_three(FIVE[1], state)
 
-    core.heard(InitialCluster(cluster.id, 1), 0.0)
+    core.cluster_discovered(InitialCluster(cluster.id, 1), 0.0)
 
     assert core.take().bootstrapped == cluster
 
@@ -291,7 +291,7 @@ def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None
     core = bootstrap_of_three(
         FIVE[0], BootstrapState(FIVE, PaxosBallot(1, 0), PaxosBallot(1, 0), cluster)
     )
-    core.seen({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
+    core.update_reachable({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
 
     assert core.deadline == inf
     assert core.take().notes == [AcceptorsChanged(FIVE, FIVE[:3])]
@@ -299,7 +299,7 @@ def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None
 
 def test_a_node_that_is_no_acceptor_waits_for_the_result() -> None:
     core = bootstrap_of_three(None)
-    core.seen({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
+    core.update_reachable({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
     assert core.deadline == inf
     cluster = single_node_cluster(NodeId("a"), bytes(16))
 
@@ -411,7 +411,7 @@ def test_every_schedule_chooses_at_most_one_cluster_and_exactly_one_after_healin
 
     sim.heal()
     for acceptor in list(sim.bootstrapped):
-        sim.up[acceptor].heard(sim.bootstrapped[acceptor], sim.now)
+        sim.up[acceptor].cluster_discovered(sim.bootstrapped[acceptor], sim.now)
         sim.turn(acceptor)
     sim.settle(sim.now + 120.0)
 

@@ -109,7 +109,7 @@ def test_a_command_sent_twice_is_applied_once() -> None:
     assert first.result == second.result == encode(1)
     assert (first.events, second.events) == (((7, ("line", b"x")),), ())
     assert log.notebooks[0].lines == [(session, b"x")]
-    assert log.machines.answer(session, 1) == encode(1)
+    assert log.machines.cached_result(session, 1) == encode(1)
 
 
 def test_an_entry_with_an_earlier_time_does_not_turn_the_clock_back() -> None:

@@ -728,7 +728,7 @@ def test_entries_can_be_applied_while_a_snapshot_is_restored() -> None:
     raft.receive(EntriesApplied(Index(2)), raft.id, 100.0)
 
     raft.check()
-    assert (raft.applied, raft._apply_queue.handed) == (9, 9)
+    assert (raft.applied, raft._apply_queue.submitted) == (9, 9)
     assert raft.configuration == configuration("abcd")
 
 

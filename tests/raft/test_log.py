@@ -48,7 +48,7 @@ def test_newest_not_above_finds_the_last_entry_up_to_a_term(
     if gone:
         log.compact(mark(gone, own[gone - 1]), Index(gone + 1))
 
-    found, found_term = log.newest_not_above(Index(index), Term(term))
+    found, found_term = log.find_conflict_by_term(Index(index), Term(term))
 
     model = max((i for i in range(min(index, len(own)) + 1) if ([0, *own])[i] <= term), default=0)
     if model >= gone:
@@ -102,7 +102,7 @@ def test_a_recovered_log_ends_at_the_last_entry(own: list[int], first: int, cove
 
     log.check()
     assert (log.last_index, log.last_term) == (len(own), own[-1])
-    assert log.stable == log.handed == len(own)
+    assert log.stable == log.submitted == len(own)
     assert log.first_index <= covered + 1
     assert all_of(log) == entries(*own)[log.first_index - 1 :]
 
@@ -129,20 +129,20 @@ def test_a_snapshot_that_contradicts_the_log_replaces_it() -> None:
 def test_overwritten_entries_are_handed_out_again() -> None:
     log = RaftLog(entries(1))
     log.append(entries(1, 1, first=2))
-    log.hand_out()
+    log.take_batch()
 
     log.merge(entries(2, first=2), Index(1))
 
-    assert log.hand_out() == (entries(2, first=2), None)
-    assert log.hand_out() == ((), None)
+    assert log.take_batch() == (entries(2, first=2), None)
+    assert log.take_batch() == ((), None)
 
 
 def test_durability_of_an_overwritten_entry_does_not_count() -> None:
     log = RaftLog(entries(1))
     log.append(entries(1, 1, first=2))
-    log.hand_out()
+    log.take_batch()
     log.merge(entries(2, 2, first=2), Index(1))
-    log.hand_out()
+    log.take_batch()
 
     log.persisted(Index(3), Term(1))
     assert log.stable == 1
@@ -170,8 +170,8 @@ def test_a_received_snapshot_is_pending_until_it_is_restored() -> None:
 
     log.restore(mark(9, 3))
 
-    assert log.hand_out() == ((), mark(9, 3))
-    assert log.hand_out() == ((), None)
+    assert log.take_batch() == ((), mark(9, 3))
+    assert log.take_batch() == ((), None)
     log.restored(Index(8))
     assert log.pending == mark(9, 3)
     log.restored(Index(9))

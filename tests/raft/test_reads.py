@@ -220,4 +220,4 @@ def test_the_number_of_waiting_reads_is_limited() -> None:
     taken = sum(reads.wait(LinearizableRead(None, context)) for context in range(READS_MAX + 5))
 
     assert taken == READS_MAX
-    assert reads.ask(1, 0.0) is None
+    assert reads.forward(1, 0.0) is None

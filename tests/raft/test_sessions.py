@@ -32,8 +32,8 @@ def opened(sessions: SessionTable, index: int, boot: int = 1, *ended: SessionId)
     return result.session
 
 
-def command(session: SessionId, sequence: int, answered: int = 0) -> LogCommand:
-    return LogCommand(1, session, sequence, answered, b"")
+def command(session: SessionId, sequence: int, acknowledged: int = 0) -> LogCommand:
+    return LogCommand(1, session, sequence, acknowledged, b"")
 
 
 def refusal(answer: bytes | None) -> CommandRejected:
@@ -52,22 +52,22 @@ def test_a_retried_command_gets_its_first_result() -> None:
     session = opened(sessions, 1)
 
     assert sessions.admit(command(session, 1)) is None
-    sessions.keep(command(session, 1), b"first")
+    sessions.cache_result(command(session, 1), b"first")
 
     assert sessions.admit(command(session, 1)) == b"first"
-    assert sessions.answer(session, 1) == b"first"
+    assert sessions.cached_result(session, 1) == b"first"
 
 
 def test_an_answered_command_is_refused_and_forgotten() -> None:
     sessions = SessionTable()
     session = opened(sessions, 1)
     assert sessions.admit(command(session, 1)) is None
-    sessions.keep(command(session, 1), b"first")
+    sessions.cache_result(command(session, 1), b"first")
 
-    assert sessions.admit(command(session, 2, answered=1)) is None
+    assert sessions.admit(command(session, 2, acknowledged=1)) is None
 
     assert refusal(sessions.admit(command(session, 1))).reason == "answered"
-    assert sessions.answer(session, 1) is None
+    assert sessions.cached_result(session, 1) is None
     sessions.check()
 
 
@@ -82,12 +82,12 @@ def test_the_number_of_unanswered_commands_is_limited() -> None:
     session = opened(sessions, 1)
     for sequence in range(1, limits.SESSION_WINDOW + 1):
         assert sessions.admit(command(session, sequence)) is None
-        sessions.keep(command(session, sequence), b"x")
+        sessions.cache_result(command(session, sequence), b"x")
 
     beyond = limits.SESSION_WINDOW + 1
 
     assert refusal(sessions.admit(command(session, beyond))).reason == "window"
-    assert sessions.admit(command(session, beyond, answered=1)) is None
+    assert sessions.admit(command(session, beyond, acknowledged=1)) is None
     sessions.check()
 
 
@@ -95,7 +95,7 @@ def test_a_result_too_large_to_keep_is_replaced_by_an_uncertain_error() -> None:
     sessions = SessionTable()
     session = opened(sessions, 1)
 
-    result = sessions.keep(command(session, 1), b"x" * (limits.CACHED_RESULT_MAX + 1))
+    result = sessions.cache_result(command(session, 1), b"x" * (limits.CACHED_RESULT_MAX + 1))
 
     assert refusal(result).reason == "size"
     assert sessions.admit(command(session, 1)) == result
@@ -128,9 +128,9 @@ def test_sessions_beyond_the_limit_are_refused() -> None:
     sessions = SessionTable()
     frozen = SessionTable()
     template = opened(frozen, 1)
-    frozen_session = frozen.snapshot()[0]
+    session_snapshot = frozen.snapshot()[0]
     many = [
-        type(frozen_session)(SessionId(template + n), frozen_session.info, 0, ())
+        type(session_snapshot)(SessionId(template + n), session_snapshot.info, 0, ())
         for n in range(limits.SESSIONS_MAX)
     ]
     sessions.restore(tuple(many))
@@ -173,8 +173,8 @@ def test_invalid_durations_are_refused() -> None:
 def test_restored_sessions_equal_the_frozen_ones() -> None:
     sessions, copy = SessionTable(), SessionTable()
     session = opened(sessions, 1)
-    sessions.admit(command(session, 4, answered=2))
-    sessions.keep(command(session, 4), b"four")
+    sessions.admit(command(session, 4, acknowledged=2))
+    sessions.cache_result(command(session, 4), b"four")
 
     copy.restore(sessions.snapshot())
 

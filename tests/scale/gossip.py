@@ -111,7 +111,7 @@ class Nodes:
         common = GossipTable()
         for me in self._me:
             entry = copy(me)
-            entry.share = 0  # In this digest.
+            entry.digest_hash = 0  # In this digest.
             common.add(entry)
             common.record_bytes += len(me.body)
         changing = [common.entries[me.node_id] for me in self._me[:subjects]]
@@ -215,7 +215,7 @@ class Nodes:
     def full_exchange(self) -> float:
         """Return the bytes per second that the rare exchanges of whole tables add at one node."""
         core, other = self.cores[0], self._me[-1].node_id
-        core._exchange.push_pull(other, wants=True)
+        core._exchange.push_pull(other, needs_reply=True)
         size = sum(len(encode(message)) for _, message in core.take().streams)
         interval = SETTINGS.full_sync_interval * full_sync_stretch(len(self.cores))
         return 2 * size / interval

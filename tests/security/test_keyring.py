@@ -109,12 +109,12 @@ def test_plain_and_sealed_nodes_reject_each_other() -> None:
     plain = wire.pack_datagram(5, BootId(7), 1, b"x")
     sealed = wire.pack_datagram(5, BootId(7), 1, b"x", keyring())
 
-    with pytest.raises(DecryptionError) as at_sealed:
+    with pytest.raises(DecryptionError) as at_encrypted:
         wire.unpack_datagram(plain, 5, keyring())
     with pytest.raises(DecryptionError) as at_plain:
         wire.unpack_datagram(sealed, 5)
 
-    assert (at_sealed.value.reason, at_plain.value.reason) == ("plain", "encrypted")
+    assert (at_encrypted.value.reason, at_plain.value.reason) == ("plain", "encrypted")
     assert len(sealed) == limits.DATAGRAM_HEADER + 1 + limits.DATAGRAM_TAG
 
 

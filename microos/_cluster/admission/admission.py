@@ -122,7 +122,7 @@ class Admission:
         self._log = log
         self._reencryption = reencryption
         self._me = RegisteredMember(local.node_id, local.name, keys.own_key.public, local.address)
-        self._sealer: TlsSessionFactory | None = None
+        self._tls_factory: TlsSessionFactory | None = None
         self._revoked: dict[NodeId, None] = {}
         """The revoked members that have been reported."""
         self._must_save = False
@@ -268,11 +268,11 @@ class Admission:
         Raises:
             DecryptionError, RemoteProtocolError: If the machine violates the protocol.
         """
-        if self._sealer is None:
-            self._sealer = admission_tls(
+        if self._tls_factory is None:
+            self._tls_factory = admission_tls(
                 self._runtime, self._label, self._node, self.keys.credentials.private
             )
-        await connection.start_tls(self._sealer.accept(), self._clock)
+        await connection.start_tls(self._tls_factory.accept(), self._clock)
         request = await connection.message()
         if (
             not isinstance(request, AdmissionRequest)
@@ -352,7 +352,7 @@ class Admission:
         # `leader` stays set for a while, even if the leader no longer accepts this node's key.
         log = self._log
         return (
-            log.group.consensus.hears_leader
+            log.group.consensus.has_active_leader
             if isinstance(log.group, MemberGroup)
             else log.has_leader
         )

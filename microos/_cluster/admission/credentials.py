@@ -163,8 +163,8 @@ async def request_admission(
         with runtime.clock.timeout_at(runtime.clock.now() + timeout):
             connection = HandshakeConnection(await runtime.network.dial(address))
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
-            sealer = admission_tls(runtime, label, request.member.node_id, private)
-            await connection.start_tls(sealer.dial(), runtime.clock)
+            tls_factory = admission_tls(runtime, label, request.member.node_id, private)
+            await connection.start_tls(tls_factory.dial(), runtime.clock)
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
                     f"the node at {address} is not the one that issued the join token; "

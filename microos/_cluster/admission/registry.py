@@ -22,7 +22,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import NodeId, SessionId, pack_position
-from microos._net.handshake import RegisteredMember, is_valid_hello
+from microos._net.handshake import RegisteredMember, is_valid_address
 from microos._security.access import AuditContext
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
@@ -240,7 +240,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
     def _add(self, member: RegisteredMember, about: AuditContext) -> None:
         if member.node_id in self.members:
             raise _denial("identity", f"node {member.node_id} is registered with a different key")
-        if not is_valid_hello(member.address):
+        if not is_valid_address(member.address):
             raise RejectedError("expected a valid address")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
         current = [*self.members.values(), member]

@@ -194,9 +194,9 @@ class RaftDriver:
     # State.
 
     @property
-    def hears_leader(self) -> bool:
+    def has_active_leader(self) -> bool:
         """Whether this member is the leader or has recently heard from it."""
-        return self.raft.hears_leader(self._clock.now())
+        return self.raft.has_active_leader(self._clock.now())
 
     @property
     def cluster_version(self) -> int:

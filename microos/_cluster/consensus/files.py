@@ -39,7 +39,7 @@ from microos._storage.snapshot import (
     read_snapshot,
     write_snapshot,
 )
-from microos._storage.wal import WriteAheadLog, set_aside_older
+from microos._storage.wal import WriteAheadLog, archive_older_epoch
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberFile
 from microos.raft.bootstrap import InitialCluster
@@ -180,7 +180,7 @@ class NodeFiles:
     async def _open_log(self, cluster: InitialCluster) -> OpenLog:
         """Open the log, seeding it with a snapshot if this node is one of the initial voters."""
         if cluster.epoch > 1:
-            await set_aside_older(self._disk, self.identity)
+            await archive_older_epoch(self._disk, self.identity)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
         mark, hard_state = loaded.mark, loaded.hard_state
         snapshot: tuple[bytes, ...] = ()

@@ -196,7 +196,7 @@ class RaftRole:
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             configuration = group.machines.configuration
-            if group.consensus.hears_leader and self._local.node_id in configuration.members():
+            if group.consensus.has_active_leader and self._local.node_id in configuration.members():
                 continue
             able = self._members.with_log()
             # Prefer a voter, so that a faulty member without a vote can't push others out.
@@ -284,7 +284,7 @@ class RaftRole:
             return
         await group.wait_caught_up()
         with self._clock.timeout_at(self._clock.now() + CATALOG_TIMEOUT):
-            while self._members.gossip.core.misses_records:
+            while self._members.gossip.core.is_fetching_records:
                 await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
         self._log.joined.set()
         self._log.caught_up.set()

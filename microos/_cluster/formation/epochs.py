@@ -89,7 +89,7 @@ class EpochMonitor:
         heard_at = self._clock.now()
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
-            if group.consensus.hears_leader:
+            if group.consensus.has_active_leader:
                 heard_at = self._clock.now()
             is_silent = self._clock.now() - heard_at >= SILENCE
             for node_id in self._finder.in_later_epoch(ours):

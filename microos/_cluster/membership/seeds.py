@@ -88,7 +88,7 @@ class SeedResolver:
         found = [f"{seed} does not resolve to an address" for seed in unresolved]
         # Seeds with the same problem share a sentence, and rejections come first.
         alike: dict[str, list[str]] = {}
-        for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_refusal):
+        for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_rejection):
             problem = self._problem(attempt, me, name)
             if problem:
                 alike.setdefault(problem, []).append(str(address))

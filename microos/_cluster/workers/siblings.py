@@ -30,7 +30,7 @@ import trio
 
 from microos._base.forks import close_in_children
 from microos._base.types import Address, NodeId, parse_address
-from microos._net.local import private_folder
+from microos._net.local import private_directory
 from microos._security.keyring import parse_keys
 from microos._storage.system import BOOT_ID, LOCK, SystemDisk
 from microos.errors import StorageError
@@ -468,7 +468,7 @@ def _command_line(pid: int) -> bytes:
 
 def _temporary_directory(parent: int, own: WorkerRegistration, settings: Settings) -> Path:
     """Return the directory for the workers of `parent`, and remove those of exited servers."""
-    root = private_folder()
+    root = private_directory()
     for stale in root.glob("workers-*"):
         with suppress(OSError, ValueError):
             _, pid, began, _ = stale.name.split("-", 3)

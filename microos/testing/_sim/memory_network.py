@@ -383,7 +383,7 @@ class _Dial:
 class MemoryStream:
     """One end of a connection."""
 
-    sends_at_once = True
+    can_send_nowait = True
 
     def __init__(self, host: MemoryHost, peer: Address) -> None:
         self.peer = peer
