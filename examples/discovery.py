@@ -1,4 +1,4 @@
-"""Discovery: a node follows the instances of a service while they start and stop."""
+"""Service discovery: watch the instances of a service as they start and stop."""
 
 import asyncio
 

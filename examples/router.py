@@ -1,4 +1,4 @@
-"""Routing: a new version of a service gets a share of the calls, and then all of them."""
+"""Canary release: send a share of the traffic to a new version, and then all of it."""
 
 import asyncio
 from collections import Counter
@@ -9,7 +9,7 @@ left = microos.remote("stock.left", returns=str)
 
 
 def stock(version: str) -> microos.Service:
-    """Return a service whose endpoint tells its version."""
+    """Return a service whose endpoint reports which version handled the call."""
     service = microos.Service("stock", version=version)
 
     @service.rpc

@@ -1,6 +1,6 @@
-"""Define a service, call it and handle the three kinds of error.
+"""RPC: define a service, call it, and handle the three kinds of error.
 
-python examples/rpc_calls.py        serves and calls in one process, then ends
+python examples/rpc_calls.py        runs the server and client in one process, then exits
 """
 
 import trio
@@ -23,12 +23,12 @@ async def charge(order_id: str, card: str, amount_cents: int) -> Receipt:
 async def pay(node: microos.Node, order_id: str, card: str, amount_cents: int) -> Receipt | None:
     try:
         return await node.call(contract.charge, order_id, card, amount_cents, timeout=1.5)
-    except microos.UnavailableError as error:  # The card was not charged. A retry is safe.
+    except microos.UnavailableError as error:  # The card wasn't charged, so a retry is safe.
         print(f"postponed {order_id}: {error}")
-    except microos.UncertainError as error:  # The card may have been charged. Check first.
-        print(f"unknown result of {order_id}: {error}")
-    except microos.RejectedError as error:  # The service refused. A retry cannot succeed.
-        print(f"refused {order_id}: {error}")
+    except microos.UncertainError as error:  # It may have been charged, so check first.
+        print(f"unknown outcome for {order_id}: {error}")
+    except microos.RejectedError as error:  # The request is invalid, so don't retry it.
+        print(f"rejected {order_id}: {error}")
     return None
 
 
@@ -37,7 +37,7 @@ async def main() -> None:
         assert await pay(node, "o-1", "4711", 995) is None  # No node serves payments yet.
     async with microos.open(payments) as node:
         await node.wait_ready()
-        # A call names the handler or its declaration in `contract`. Both return a typed Receipt.
+        # You can call the handler itself or its stub in `contract`; both return a typed Receipt.
         receipt = await node.call(charge, "o-2", "4711", 1995)
         assert await pay(node, "o-2", "4711", 1995) == receipt
         assert await pay(node, "o-3", "4711", 0) is None

@@ -1,6 +1,6 @@
-"""Send and receive streams: an export, an upload and the progress of a slow job.
+"""Streaming RPC: an export, an upload, and progress updates from a slow job.
 
-python examples/streams.py        starts a cluster of one node, uses the streams and ends
+python examples/streams.py        starts a single-node cluster, runs each stream, and exits
 """
 
 from collections.abc import AsyncIterator
@@ -28,20 +28,20 @@ class Progress:
 
 @reports.rpc
 async def export(month: str) -> AsyncIterator[Sale]:
-    """Yield all sales of a month. A slow reader slows this loop down, so memory stays small."""
+    """Yield a month's sales. Backpressure from a slow reader keeps memory use bounded."""
     for number in range(100_000):
         yield Sale(number, f"book {month}", 1995)
 
 
 @reports.rpc
 async def load(sales: AsyncIterator[Sale]) -> int:
-    """Read a stream of sales, and return their total."""
+    """Read a stream of sales and return their total."""
     return sum([sale.total_cents async for sale in sales])
 
 
 @reports.rpc
 async def build(pages: int) -> AsyncIterator[Progress]:
-    """Build a report, and tell how far it is. If its reader leaves, the job is cancelled."""
+    """Build a report and stream its progress. The job is cancelled if the caller stops reading."""
     for page in range(1, pages + 1):
         await trio.sleep(0.05)
         yield Progress(page, pages)
@@ -53,7 +53,7 @@ async def main() -> None:
             async for sale in sales:
                 if sale.number == 3:
                     print("the fourth sale is", sale)
-                    break  # The end of the block also ends `export`.
+                    break  # Leaving the block cancels `export`.
 
         async def some_sales() -> AsyncIterator[Sale]:
             for number in range(3):

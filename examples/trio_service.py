@@ -1,8 +1,8 @@
-"""Run a node inside a trio program. The node leaves the cluster when the block ends.
+"""Run a node inside a trio application. The node leaves the cluster when the block exits.
 
-    python examples/trio_service.py        a new cluster; ends on SIGTERM or Ctrl-C
+    python examples/trio_service.py        starts a new cluster and runs until SIGTERM or Ctrl-C
 
-To join an existing cluster, set the address to listen on and the address of a member:
+To join an existing cluster, set the listen address and a seed node:
 
     MICROOS_BIND=127.0.0.1:7950 MICROOS_SEEDS=127.0.0.1:7946 python examples/trio_service.py
 """

@@ -37,7 +37,7 @@ class LoopBlocked(msgspec.Struct, frozen=True):
     handler: str
     line: str
     """The last line at which the handler was sampled, as `FILE:LINE`."""
-    advice: str = "define it with `def`, then it runs in a thread"
+    advice: str = "define it with `def` so that it runs in a thread"
 
 
 class BlockedLoopDetector:

@@ -308,7 +308,7 @@ class _AsyncioCall:
             if _came_from_signal_handler(error):
                 self._is_cancelled_by_application = True
                 self._loop.call_soon(sys.exit, error.code)
-            raise RuntimeError(f"a function of the program raised {error!r}") from error
+            raise RuntimeError(f"an application function raised {error!r}") from error
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
@@ -340,10 +340,10 @@ class _AsyncioCall:
     def result(self) -> Any:
         """Return the function's result, or raise its exception."""
         if self._task is None or self._task.cancelled():
-            raise RuntimeError("the event loop of the program has cancelled the function")
+            raise RuntimeError("the application's event loop cancelled the function")
         error = self._task.exception()
         if error is not None and not isinstance(error, Exception):  # It would crash the node.
-            raise RuntimeError(f"a function of the program raised {error!r}") from error
+            raise RuntimeError(f"an application function raised {error!r}") from error
         return self._task.result()
 
 

@@ -135,11 +135,13 @@ def interruption_error(state: str) -> MicroosError:
         )
     if state is CANCELLED:
         return UncertainError(
-            "cancelled, because the caller of this handler no longer waits; it may have happened",
+            "cancelled because this handler's caller stopped waiting; the operation may have "
+            "taken effect",
             reason="deadline",
         )
     return UncertainError(
-        "the node stopped before this was done; it may have happened", reason="connection_lost"
+        "the node stopped before the operation finished; it may have taken effect",
+        reason="connection_lost",
     )
 
 
@@ -206,9 +208,9 @@ class Portal:
         """
         if self._process != forks.process:
             raise RuntimeError(
-                f"this object belongs to a node in process {self._process}, and is used in "
-                f"{forks.process}; after a fork, get buckets, locks and config values again, from "
-                "a node that is opened there or from microos.blocking.lazy"
+                f"this object belongs to a node in process {self._process}, but is being used in "
+                f"{forks.process}; after a fork, get buckets, locks and config values again from "
+                "a node opened in the child, or from microos.blocking.lazy"
             )
 
     def post(self, item: Item) -> None:

@@ -236,7 +236,7 @@ def note_failure(block: RunningBlock, error: BaseException) -> None:
     except ShutdownError as failure:
         report_incomplete_shutdown(failure, error)
     except Exception as failure:
-        error.add_note(f"before that, the block of the node ended with {failure!r}")
+        error.add_note(f"before that, the node's context manager exited with {failure!r}")
 
 
 OnEntered = Callable[[Any, Callable[[], None]], None]

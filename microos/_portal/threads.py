@@ -50,7 +50,9 @@ class ThreadsStuck(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "threads_stuck")
 
     threads: int
-    advice: str = "give what these handlers wait for a timeout, then restart the program"
+    advice: str = (
+        "add timeouts to the blocking calls in these handlers, then restart the application"
+    )
 
 
 STUCK_AFTER = 10.0
@@ -167,8 +169,8 @@ class _HandlerPool:
             if not was_stuck:
                 self._observe("node", ThreadsStuck(count))
             overloaded = OverloadedError(
-                f"not started: all {count} threads of this instance run handlers that have not "
-                "returned by their deadline; give what they wait for a timeout",
+                f"not started: all {count} threads of this instance are running handlers that "
+                "have overrun their deadlines; add timeouts to their blocking calls",
                 reason="shed",
             )
             raise mark_as_request_error(overloaded)
@@ -206,7 +208,7 @@ class ThreadBridge(Bridge):
         if self.is_in_event_loop():
             coroutine.close()
             raise RuntimeError(
-                "this node would block the event loop of the program; in `async def` functions, "
+                "this node would block the application's event loop; in `async def` functions, "
                 "use microos.current_node() and await its methods"
             )
         if not runs_in_caller(coroutine):
@@ -245,8 +247,8 @@ class ThreadBridge(Bridge):
         try:
             if not ended.acquire(timeout=timeout):
                 raise UnavailableError(
-                    f"the event loop of the node did not answer within {timeout:g} s, because "
-                    "something blocks it; see the log of the node"
+                    f"the node's event loop did not respond within {timeout:g} s because "
+                    "something is blocking it; see the node's log"
                 )
         except BaseException:
             request.cancel()
@@ -304,8 +306,8 @@ class ThreadBridge(Bridge):
         if iscoroutinefunction(function):
             name = getattr(function, "__qualname__", repr(function))
             raise TypeError(
-                f"{name} is an `async def` function, and this program has no event loop to run "
-                "it; define it with `def`, or open the node with microos.aio.open"
+                f"{name} is an `async def` function, but this application has no event loop to "
+                "run it; define it with `def`, or open the node with microos.aio.open"
             )
 
         async def run(*arguments: Any) -> Any:
@@ -373,8 +375,8 @@ class ThreadBlock(HeldBlock):
     def __enter__(self) -> Any:
         if trio.lowlevel.in_trio_run():
             raise RuntimeError(
-                "a node for threads would block this event loop; use microos.open, or open it in "
-                "a thread"
+                "a blocking node would block this event loop; use microos.open, or open it in a "
+                "thread"
             )
         self._process = forks.process
         self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()

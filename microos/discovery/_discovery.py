@@ -53,7 +53,9 @@ class Instance(msgspec.Struct, frozen=True):
     """
 
     service: str
+    """The service name."""
     version: str
+    """The version that the instance announces."""
     node: str
     """The ID of the node that runs it."""
     name: str
@@ -63,6 +65,7 @@ class Instance(msgspec.Struct, frozen=True):
     labels: Mapping[str, str]
     """Its labels, as a read-only mapping."""
     endpoints: tuple[str, ...]
+    """The function names of its RPC endpoints, excluding internal ones."""
     state: str
     """`alive`, `suspect` or `unreachable`. Instances that aren't alive are only called as a last
     resort. An instance is unreachable while this node has lost contact with it and most other
@@ -98,7 +101,9 @@ class Change(msgspec.Struct, frozen=True):
     """
 
     kind: Literal["created", "changed", "removed"]
+    """What happened to the instance."""
     service: str
+    """The service name."""
     name: str
     """The name of the instance's node."""
     time: float
@@ -125,6 +130,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     node: str
     """The other node's ID."""
     name: str
+    """The other node's name."""
     state: str
     """Its membership state: `alive`, `suspect`, `dead` or `left`."""
     time: float
@@ -271,8 +277,8 @@ class Discovery(Handle):
         """
         if not 0 < len(service) <= limits.SERVICE_NAME_LENGTH:
             raise LimitError(
-                f"expected a service name of 1..{limits.SERVICE_NAME_LENGTH} characters, "
-                f"found {len(service)}"
+                f"expected a service name of 1 to {limits.SERVICE_NAME_LENGTH} characters, got "
+                f"{len(service)}"
             )
         if not (
             is_internal(service) or self._kernel.members.may_announce(self._kernel.node_id, service)
@@ -283,18 +289,18 @@ class Discovery(Handle):
             )
         if max(len(endpoints), len(schemas or ())) > limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
-                f"expected at most {limits.ENDPOINTS_PER_SERVICE} endpoints of {service!r}, "
-                f"found {max(len(endpoints), len(schemas or ()))}; split the service",
+                f"expected at most {limits.ENDPOINTS_PER_SERVICE} endpoints in {service!r}, got "
+                f"{max(len(endpoints), len(schemas or ()))}; split the service",
                 reason="count",
             )
         for name, schema in (schemas or {}).items():
             if len(schema) > limits.SCHEMA_MAX:
                 raise LimitError(
-                    f"expected at most {limits.SCHEMA_MAX} bytes of schema of {service}.{name}, "
-                    f"found {len(schema)}; use smaller types"
+                    f"expected at most {limits.SCHEMA_MAX} bytes in the schema of "
+                    f"{service}.{name}, got {len(schema)}; use smaller types"
                 )
         if isinstance(port, int) and not 0 <= port <= 65_535:
-            raise ValueError(f"service {service!r}: port must be 0 to 65535, found {port}")
+            raise ValueError(f"service {service!r}: port must be between 0 and 65535, got {port}")
         if not endpoints and service in self._own and self._own[service].endpoints:
             raise ValueError(
                 f"this node already serves {service!r}, and another announcement would hide its "
@@ -309,8 +315,8 @@ class Discovery(Handle):
             decode_record(encode((record,)))
         except (*ENCODE_ERRORS, RemoteProtocolError) as error:
             raise TypeError(
-                f"service {service!r}: expected str as version, int as port and str labels; "
-                f"{error.__cause__ or error}"
+                f"service {service!r}: expected a string version, an integer port and string "
+                f"labels; {error.__cause__ or error}"
             ) from error
         own = {**self._own, service: record}
         if len(own) > limits.SERVICES_PER_NODE:
@@ -334,8 +340,8 @@ class Discovery(Handle):
         data = encode(tuple(own[name] for name in sorted(own)))
         if len(data) > limits.RECORD_MAX:
             raise LimitError(
-                f"expected at most {limits.RECORD_MAX} bytes of services on a node, "
-                f"found {len(data)}; announce fewer services or smaller schemas"
+                f"expected at most {limits.RECORD_MAX} bytes of services on a node, got "
+                f"{len(data)}; announce fewer services or smaller schemas"
             )
         self._own = own
         self._kernel.members.announce(data)
@@ -613,5 +619,5 @@ def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
         return None
     nodes = {instance.node for instance in discovery.instances(service)}
     if not nodes:
-        raise ValueError(f"no node has the service {service!r}; see `microos services`")
+        raise ValueError(f"no node runs the service {service!r}; see `microos services`")
     return nodes

@@ -32,6 +32,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     name: _Text
     """The subscription's name, which is unique on its node."""
     patterns: Annotated[tuple[_Pattern, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)]
+    """The topic patterns that it matches."""
     group: _Text = ""
     """The consumer group, of which only one subscriber receives each message. If empty, this
     subscriber receives every message.

@@ -110,7 +110,7 @@ class CallDispatcher:
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_rpc_duration_seconds",
-            "Duration of calls, with all attempts, as the caller sees it.",
+            "Client-side call latency, including all retries.",
             "endpoint",
         )
 
@@ -164,14 +164,14 @@ class CallDispatcher:
         if timeout is None:
             timeout = self._timeout if contract.timeout is None else contract.timeout
         if not timeout > 0.0:
-            raise ValueError(f"{contract.name}: the timeout must be positive; found {timeout!r}")
+            raise ValueError(f"{contract.name}: the timeout must be positive, got {timeout!r}")
         outer = current_deadline.get()
         if outer is not None and outer.deadline < inf:
             left = outer.deadline - now
             timeout = min(timeout, left - max(MARGIN_MIN, MARGIN_RATIO * left))
             if timeout <= 0.0:
                 raise UnavailableError(
-                    f"{contract.name!r} was not called: the handler that calls it has only "
+                    f"{contract.name!r} was not called: the calling handler has only "
                     f"{max(0.0, left):.3f} s left; call that handler with a longer timeout",
                     reason="deadline",
                 )
@@ -187,8 +187,8 @@ class CallDispatcher:
                     raise _interrupted_error(call, error) from error
                 raise
         message = (
-            f"{call.endpoint!r} has no result: its middleware did not end by the deadline; "
-            "use a longer timeout or faster middleware"
+            f"{call.endpoint!r} timed out: its middleware did not finish by the deadline; use a "
+            "longer timeout or faster middleware"
         )
         if call.attempt:
             raise UncertainError(message, reason="deadline")
@@ -434,7 +434,7 @@ def _record_failure(
 def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainError:
     """Return the error for middleware that claims nothing happened after a request was sent."""
     return UncertainError(
-        f"{call.endpoint}: the handler may have run, so repeat the call only if it is idempotent; "
+        f"{call.endpoint}: the handler may have run, so retry the call only if it is idempotent; "
         f"afterwards its middleware raised {type(error).__name__}: {error}",
         reason="interrupted",
     )
@@ -446,8 +446,8 @@ def _no_response_error(call: OutgoingCall, timeout: float, error: UncertainError
     node = call.instance.name
     if error.reason == "deadline":
         message = (
-            f"{call.endpoint}: node {node!r} did not answer within {timeout:.3g} s; the call may "
-            "have been executed, so repeat it only if it is idempotent"
+            f"{call.endpoint}: node {node!r} did not respond within {timeout:.3g} s; the call may "
+            "have been executed, so retry it only if it is idempotent"
         )
     else:
         message = f"{call.endpoint} on node {node!r}: {error}"

@@ -32,7 +32,9 @@ class Ranked(msgspec.Struct, frozen=True):
     node: str
     """The name of the instance's node."""
     version: str
+    """The version that the instance announces."""
     zone: str
+    """The zone of the instance's node, or an empty string if it has none."""
     score: float
     """The estimated load. Among otherwise equal instances, the lowest score wins."""
     reasons: tuple[str, ...]
@@ -59,10 +61,10 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
         order = next((n for n, text in enumerate(demotions) if text), len(demotions))
         reasons = [text for text in demotions if text]
         if candidate.node_id in penalties:
-            reasons.append("it has recovered, and gets more calls step by step")
+            reasons.append("recovered; traffic is ramping up")
         slowness = candidate.current_slowness(now)
         if slowness >= SLOW_THRESHOLD:
-            reasons.append(f"its calls take {slowness:.1f} times as long as usual")
+            reasons.append(f"calls take {slowness:.1f} times as long as average")
         ranked = Ranked(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
@@ -82,7 +84,7 @@ def _demotion_reasons(
     split = view.matching_split({})
     rule = "" if split is None else split.rule(instance)
     share = 1.0 if split is None else split.share(rule)
-    has_rule = f"its label {rule}" if "=" in rule else "its version"
+    has_rule = f"label {rule}" if "=" in rule else "this version"
     place = ""
     if view.near is not None and not is_in_region(instance.zone, view.zone):
         place = "region"
@@ -93,17 +95,15 @@ def _demotion_reasons(
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
     is_announced = function == "*" or any(function in i.endpoints for i in view.instances.values())
     return [
-        "" if candidate in endpoint.candidates else "it does not have the endpoint",
-        f"its circuit breaker is open, and tests it in {wait:.1f} s" if is_open else "",
-        "this node cannot reach it" if is_unreachable else "",
-        "it fails a health check" if instance.health == "critical" and not is_unreachable else "",
-        "gossip suspects its node" if instance.state == "suspect" else "",
-        "several other nodes report that it fails" if candidate.node_id in view.failing else "",
-        f"it has failed, is late or is leaving, and is avoided for {left:.1f} s" if left else "",
-        f"{has_rule} gets {100 * share:g} % of the calls" if share < 0.5 else "",
-        f"it is in another {place}" if place else "",
-        "a health check warns, so it gets half as many calls"
-        if instance.health == "warning"
-        else "",
+        "" if candidate in endpoint.candidates else "does not serve this endpoint",
+        f"circuit open; next probe in {wait:.1f} s" if is_open else "",
+        "unreachable from this node" if is_unreachable else "",
+        "failing a health check" if instance.health == "critical" and not is_unreachable else "",
+        "node suspected by gossip" if instance.state == "suspect" else "",
+        "reported as failing by several other nodes" if candidate.node_id in view.failing else "",
+        f"failed, slow or draining; avoided for {left:.1f} s" if left else "",
+        f"{has_rule} gets {100 * share:g}% of traffic" if share < 0.5 else "",
+        f"in another {place}" if place else "",
+        "health check warning; traffic halved" if instance.health == "warning" else "",
         "" if is_announced else "no instance announces the endpoint; check its name",
     ]

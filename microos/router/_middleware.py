@@ -100,9 +100,11 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
     _contract: EndpointContract
     service: str
+    """The name of the service being called."""
     endpoint: str
     """The endpoint name, as `service.function`."""
     arguments: tuple[Any, ...]
+    """The positional arguments for the handler."""
     deadline: float
     """When the call times out, in seconds on this node's monotonic clock."""
     span: OpenSpan
@@ -177,7 +179,7 @@ def middleware(*kinds: str) -> Callable[[F], F]:
     """
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown or not kinds:
-        raise ValueError(f"the kinds of middleware are {', '.join(KINDS)}; found {kinds}")
+        raise ValueError(f"expected middleware kinds from {', '.join(KINDS)}, got {kinds}")
 
     def mark(function: F) -> F:
         function.__dict__["kinds"] = kinds

@@ -20,11 +20,11 @@ def _check(field: str, expected: str, value: float, is_valid: Callable[[float], 
     """Raise ValueError unless `value` is a number that satisfies `is_valid`. NaN never does."""
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if not number or not is_valid(value):
-        raise ValueError(f"{field} must be {expected}, found {value!r}")
+        raise ValueError(f"{field} must be {expected}, got {value!r}")
 
 
 def _check_count(field: str, minimum: int, maximum: int, value: int) -> None:
-    expected = f"a whole number of {minimum}..{maximum}"
+    expected = f"an integer from {minimum} to {maximum}"
     _check(field, expected, value, lambda n: isinstance(n, int) and minimum <= n <= maximum)
 
 
@@ -85,7 +85,7 @@ class Retry(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         _check_count("Retry.attempts", 1, ATTEMPTS_MAX, self.attempts)
-        _check("Retry.budget", "0..1", self.budget, lambda n: 0.0 <= n <= 1.0)
+        _check("Retry.budget", "between 0 and 1", self.budget, lambda n: 0.0 <= n <= 1.0)
 
 
 class Breaker(msgspec.Struct, frozen=True):
@@ -132,15 +132,17 @@ class Breaker(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         maximum = 1_000_000
         ratio, window, cooldown = self.failure_ratio, self.window, self.cooldown
-        _check("Breaker.failure_ratio", "above 0, at most 1", ratio, lambda n: 0.0 < n <= 1.0)
-        expected = f"above 0, at most {WINDOW_MAX:g} seconds"
+        _check(
+            "Breaker.failure_ratio", "greater than 0 and at most 1", ratio, lambda n: 0.0 < n <= 1.0
+        )
+        expected = f"greater than 0 and at most {WINDOW_MAX:g} seconds"
         _check("Breaker.window", expected, window, lambda n: 0.0 < n <= WINDOW_MAX)
-        expected = f"above 0, at most {COOLDOWN_MAX:g} seconds"
+        expected = f"greater than 0 and at most {COOLDOWN_MAX:g} seconds"
         _check("Breaker.cooldown", expected, cooldown, lambda n: 0.0 < n <= COOLDOWN_MAX)
         _check_count("Breaker.minimum", 1, maximum, self.minimum)
         _check_count("Breaker.consecutive", 1, maximum, self.consecutive)
         _check_count("Breaker.probes", 1, maximum, self.probes)
-        _check("Breaker.eject_max", "0..1", self.eject_max, lambda n: 0.0 <= n <= 1.0)
+        _check("Breaker.eject_max", "between 0 and 1", self.eject_max, lambda n: 0.0 <= n <= 1.0)
 
 
 class Policy(msgspec.Struct, frozen=True):
@@ -158,6 +160,7 @@ class Policy(msgspec.Struct, frozen=True):
     """
 
     pick: LeastLoad | RoundRobin | Random = LeastLoad()
+    """The load balancing strategy. Defaults to `LeastLoad()`."""
     retry: Retry | None = Retry()
     """The retry policy, or None for a single attempt. A call that a draining instance declines
     still moves to another instance. Defaults to `Retry()`.
@@ -176,4 +179,4 @@ class Policy(msgspec.Struct, frozen=True):
 def _check_kind(field: str, kinds: tuple[type, ...], value: object) -> None:
     if not isinstance(value, kinds):
         names = " or ".join("None" if kind is type(None) else kind.__name__ for kind in kinds)
-        raise ValueError(f"{field} must be {names}, found {value!r}")
+        raise ValueError(f"{field} must be {names}, got {value!r}")

@@ -39,8 +39,9 @@ from microos.router._view import EndpointView, ServiceView
 class Router(Handle):
     """The node's client-side load balancer, available as `node.router`.
 
-    It picks an instance for every call, retries failures where that is safe, and maintains the
-    circuit breakers. Its policies and statistics are local to this node.
+    Don't instantiate this class. The router picks an instance for every call, retries failures
+    where that is safe, and maintains the circuit breakers. Its policies and statistics are local to
+    this node.
 
     Example:
         >>> from microos.router import Policy, Retry
@@ -100,14 +101,14 @@ class Router(Handle):
         service, _, function = pattern.rpartition(".")
         if not (pattern == "*" or (service and function)) or "*" in service:
             raise ValueError(
-                f"{pattern!r} is no pattern of endpoints; use SERVICE.FUNCTION, SERVICE.* or *"
+                f"{pattern!r} is not a valid endpoint pattern; use SERVICE.FUNCTION, SERVICE.* or *"
             )
         if "*" in function and function != "*":
             raise ValueError(
                 f"{pattern!r} has * in a function name; use SERVICE.FUNCTION or SERVICE.*"
             )
         if not isinstance(policy, Policy):
-            raise TypeError(f"the policy of {pattern!r} must be a Policy; found {policy!r}")
+            raise TypeError(f"the policy for {pattern!r} must be a Policy, got {policy!r}")
         if pattern not in self._policies and len(self._policies) >= limits.ROUTER_POLICIES:
             raise LimitError(
                 f"cannot add a policy for {pattern!r}: there are already {limits.ROUTER_POLICIES}, "
@@ -193,8 +194,8 @@ class Router(Handle):
                 or not endpoint.view.budget.take(now, retry.budget)
             ):
                 raise UnavailableError(
-                    f"the request to {service!r} is not retried: its policy allows no further "
-                    "retry; use Policy(retry=...) for more",
+                    f"the request to {service!r} was not retried: its retry limit or budget is "
+                    "exhausted; raise them with Policy(retry=...)",
                     reason="retries",
                 )
             endpoint.retries += 1
@@ -297,7 +298,7 @@ class Router(Handle):
             return endpoint
         service, _, function = name.rpartition(".")
         if not service or not function:
-            raise ValueError(f"{name!r} is no endpoint; use SERVICE.FUNCTION")
+            raise ValueError(f"{name!r} is not a valid endpoint name; use SERVICE.FUNCTION")
         self._evict_idle_endpoint()
         view = self._services.get(service)
         if view is None:
@@ -323,7 +324,7 @@ class Router(Handle):
         if idle is None:
             raise LimitError(
                 f"calls to {limits.ROUTER_ENDPOINTS} different endpoints are in flight, which is "
-                "the limit; call fewer endpoints at once",
+                "the limit; call fewer endpoints concurrently",
                 reason="count",
             )
         del self._endpoints[idle.name], idle.view.endpoints[idle.name]

@@ -72,8 +72,8 @@ class CanaryRolledBack(msgspec.Struct, frozen=True):
 class Routes(Handle):
     """Cluster-wide traffic splits for canary releases, available as `node.routes`.
 
-    If a version that has a share of the traffic fails significantly more often than the others, its
-    share is automatically set to 0.
+    Don't instantiate this class. If a version that has a share of the traffic fails significantly
+    more often than the others, its share is automatically set to 0.
 
     Example:
         >>> await node.routes.split("orders", {"1.9": 0.1})
@@ -134,7 +134,8 @@ class Routes(Handle):
         own = {version: float(share) for version, share in shares.items()}
         if not all(0.0 <= share <= 1.0 for share in own.values()) or sum(own.values()) > 1.000001:
             raise ValueError(
-                f"the shares of {service!r} must be 0..1, and at most 1 together; found {own}"
+                f"the shares of {service!r} must each be between 0 and 1 and add up to at most 1, "
+                f"got {own}"
             )
 
         def change(splits: Splits) -> Splits:

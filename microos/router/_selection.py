@@ -41,7 +41,7 @@ class InstanceSelector(msgspec.Struct, frozen=True):
             require_str("version", self.version)
         if not isinstance(self.labels, Mapping):
             raise TypeError(
-                f'labels must be a dict such as {{"tier": "gold"}}; found {self.labels!r}'
+                f'labels must be a dict such as {{"tier": "gold"}}, got {self.labels!r}'
             )
         for name, value in self.labels.items():
             require_str(f"the label {name!r}", value)
@@ -77,7 +77,7 @@ def select(
         ValueError: If `fallback` is invalid.
     """
     if fallback not in ("none", "any"):
-        raise ValueError(f"fallback must be 'none' or 'any'; found {fallback!r}")
+        raise ValueError(f"fallback must be 'none' or 'any', got {fallback!r}")
     if node is None and version is None and not labels:
         return None
     return InstanceSelector(

@@ -20,10 +20,13 @@ class EndpointStatistics(msgspec.Struct, frozen=True):
     """
 
     endpoint: str
+    """The endpoint name, as `service.function`."""
     calls: int
     """The number of calls started, including those that were cancelled or are still in flight."""
     success: int
+    """The number of calls that returned a result."""
     error: int
+    """The number of calls that raised an error."""
     retries: int
     """The number of attempts beyond the first, including hedges and declined calls that moved
     on.
@@ -46,7 +49,9 @@ class InstanceStatistics(msgspec.Struct, frozen=True):
     """
 
     service: str
+    """The service name."""
     node: str
+    """The ID of the node that runs the instance."""
     in_flight: int
     """How many attempts this node has in flight to the instance."""
     suspect: bool

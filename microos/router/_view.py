@@ -306,7 +306,7 @@ class EndpointView:
     def missing_endpoint_error(self) -> RejectedError:
         """Return the error for an endpoint that no instance has."""
         names = sorted({name for i in self.view.instances.values() for name in i.endpoints})
-        listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none that it announces"
+        listed = ", ".join(map(repr, names[:NAMES_MAX])) or "no announced endpoints"
         advice = _suggestion(self._function, names) or f"it has {listed}"
         return RejectedError(
             f"service {self.view.service!r} has no endpoint {self._function!r}; {advice}",
@@ -441,8 +441,8 @@ class EndpointView:
     def _no_instance_error(self) -> NoMemberError:
         if self.view.was_known:
             return NoMemberError(
-                f"service {self.view.service!r} has no instance left: all its nodes have stopped "
-                "or died; start one and call again",
+                f"service {self.view.service!r} has no instances left: all its nodes have stopped "
+                "or died; start one and retry",
                 reason="none_usable",
             )
         advice = (
@@ -451,7 +451,7 @@ class EndpointView:
             or "check its name, and that the node that serves it is in this cluster"
         )
         return NoMemberError(
-            f"no node of the cluster announces service {self.view.service!r}; {advice}",
+            f"no node in the cluster announces service {self.view.service!r}; {advice}",
             reason="unknown_service",
         )
 
@@ -478,9 +478,9 @@ class EndpointView:
     def _circuit_open_error(self, wait: float) -> CircuitOpenError:
         count = len(self.candidates)
         return CircuitOpenError(
-            f"all {count} instances of {self.view.service!r} fail {self.name!r}, so their circuit "
-            f"breakers are open; call again in {wait:.3f} s. The last error was: "
-            f"{self.last_failure}",
+            f"the circuit breakers of all {count} instances of {self.view.service!r} are open "
+            f"because calls to {self.name!r} keep failing; retry in {wait:.3f} s. The last error "
+            f"was: {self.last_failure}",
             reason="open",
             retry_after=wait,
         )
@@ -573,7 +573,7 @@ class CallAttempt:
         if not self._is_settled:
             self._is_settled = True
             self._count_for_splits(now, failed=True)
-            self._record_failure(1.0, now, f"node {self.instance.name!r} did not answer in time")
+            self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
 
     def close(self) -> None:
         """Finish the attempt. Idempotent."""

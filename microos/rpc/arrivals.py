@@ -61,7 +61,7 @@ class BodyReassembler(Generic[FirstFrame]):
         assert first.id not in self.bodies
         if len(first.body) >= first.size:
             raise RemoteProtocolError(
-                f"expected the beginning of {first.size} bytes, found {len(first.body)}"
+                f"expected the first chunk of a {first.size}-byte body, got {len(first.body)} bytes"
             )
         self.bodies[first.id] = (first, bytearray(first.body))
         self._count(len(first.body))
@@ -76,7 +76,7 @@ class BodyReassembler(Generic[FirstFrame]):
         end = chunk.offset + len(chunk.data)
         if chunk.offset < len(body) or end > first.size:
             raise RemoteProtocolError(
-                f"expected bytes {len(body)}..{first.size} of a body, found {chunk.offset}..{end}"
+                f"expected bytes {len(body)}..{first.size} of a body, got {chunk.offset}..{end}"
             )
         if chunk.offset > len(body):
             return ReassemblyStatus.MISSING

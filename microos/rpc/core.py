@@ -203,13 +203,13 @@ class RpcConnection:
         budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
         if budget_ms <= 0:
             raise UnavailableError(
-                f"cannot call {endpoint}: {remaining:.4f} s are left until the deadline, and a call "
-                "needs 0.001 s; nothing was sent, so call again with a longer timeout",
+                f"cannot call {endpoint}: only {remaining:.4f} s remain until the deadline, and a "
+                "call needs at least 0.001 s; nothing was sent, so retry with a longer timeout",
                 reason="deadline",
             )
         if len(endpoint) > limits.ENDPOINT_LENGTH:
             raise LimitError(
-                f"the name of endpoint {endpoint[:40]!r}… has {len(endpoint)} characters; use at "
+                f"the endpoint name {endpoint[:40]!r}… has {len(endpoint)} characters; use at "
                 f"most {limits.ENDPOINT_LENGTH}"
             )
         if len(body) > limits.RPC_BODY_MAX:
@@ -406,13 +406,13 @@ class RpcConnection:
         for id in self._pending:
             if id in self._untaken or id in self._queued_calls:
                 error: MicroosError = UnavailableError(
-                    "the connection was lost before the call was sent; call again",
+                    "the connection was lost before the call was sent; retry",
                     reason="connection_lost",
                 )
             else:
                 error = UncertainError(
-                    "the connection was lost before the answer arrived; the call may have been "
-                    "executed, so repeat it only if it is idempotent",
+                    "the connection was lost before the response arrived; the call may have been "
+                    "executed, so retry it only if it is idempotent",
                     reason="connection_lost",
                 )
             self._events.append(CallFailed(id, error))
@@ -474,16 +474,15 @@ class RpcConnection:
             elif id in not_sent:
                 self._remove_pending(id)
                 error = UnavailableError(
-                    "the deadline passed before the call was sent; call again with a longer "
-                    "timeout",
+                    "the deadline passed before the call was sent; retry with a longer timeout",
                     reason="deadline",
                 )
             else:
                 self.cancel(id, CancelReason.DEADLINE)
                 # The router adds the endpoint, node and timeout, which we don't know here.
                 error = UncertainError(
-                    "no answer arrived before the deadline; the call may have been executed, so "
-                    "repeat it only if it is idempotent",
+                    "no response arrived before the deadline; the call may have been executed, "
+                    "so retry it only if it is idempotent",
                     reason="deadline",
                 )
             self._events.append(CallFailed(id, error, was_queued=queued is not None))
@@ -509,7 +508,7 @@ class RpcConnection:
         if id not in self._pending:
             return  # The call has already timed out or been cancelled.
         if id in self._partial_responses.bodies:
-            raise RemoteProtocolError(f"expected one answer to call {id}, found a second")
+            raise RemoteProtocolError(f"expected one response to call {id}, got a second")
         if frame.size:
             self._on_chunked_response(frame)
             return
@@ -537,15 +536,15 @@ class RpcConnection:
             self._events.append(ResponseFrame(first.id, first.load, 0, body, first.metadata))
         else:
             error = UncertainError(
-                f"the call was executed, but its answer of {first.size} bytes was lost: "
-                f"{_describe_loss(progress)}; repeat it only if it is idempotent",
+                f"the call was executed, but its {first.size}-byte response was lost: "
+                f"{_describe_loss(progress)}; retry it only if it is idempotent",
                 reason="connection_lost",
             )
             self._events.append(CallFailed(first.id, error, first.load))
 
     def _on_failure(self, frame: FailureFrame) -> None:
         if frame.id in self._partial_responses.bodies:
-            raise RemoteProtocolError(f"expected one answer to call {frame.id}, found a second")
+            raise RemoteProtocolError(f"expected one response to call {frame.id}, got a second")
         if frame.reason == UNKNOWN_TOKEN:
             self._token_names.clear()
         if self._remove_pending(frame.id):
@@ -556,11 +555,13 @@ class RpcConnection:
     def _on_call(self, frame: CallFrame, now: float) -> None:
         id = frame.id
         if id in self._running or id in self._queued_responses:
-            raise RemoteProtocolError(f"expected a new call, found call {id}, which is running")
+            raise RemoteProtocolError(
+                f"expected a new call, got call {id}, which is already running"
+            )
         lane = self._lanes.select(frame.endpoint, frame.flags)
         if lane.responses >= 2 * lane.slots:
             raise RemoteProtocolError(
-                f"expected at most {lane.slots} calls in flight, found {lane.responses} responses "
+                f"expected at most {lane.slots} calls in flight, got {lane.responses} responses "
                 "that the caller has not read"
             )
         token = frame.token
@@ -639,8 +640,8 @@ class RpcConnection:
         if frame.budget_ms == 0:
             return _expired(frame)
         return OverloadedError(
-            f"cannot start {frame.endpoint}: {lane.running} calls of the caller are "
-            "running, which is the limit; make fewer calls at once",
+            f"cannot start {frame.endpoint}: {lane.running} calls from this caller are already "
+            "running, which is the limit; make fewer concurrent calls",
             reason="queue_full",
         )
 
@@ -668,7 +669,7 @@ class RpcConnection:
             kind = OverloadedError if progress is ReassemblyStatus.FULL else UnavailableError
             error = kind(
                 f"cannot start {first.endpoint}: its {first.size} bytes did not arrive: "
-                f"{_describe_loss(progress)}; call again",
+                f"{_describe_loss(progress)}; retry",
                 reason="queue_full" if progress is ReassemblyStatus.FULL else "connection_lost",
             )
         self.fail(first.id, error, None)
@@ -793,15 +794,15 @@ def _overloaded(call: OutgoingMessage) -> OverloadedError:
 
 def _unknown_token(endpoint: str) -> UnavailableError:
     return UnavailableError(
-        f"cannot start {endpoint}: the call names a token that was lost with an earlier call; call "
-        "again",
+        f"cannot start {endpoint}: the call refers to a token that was lost with an earlier call; "
+        "retry",
         reason=UNKNOWN_TOKEN,
     )
 
 
 def _expired(call: CallFrame) -> UnavailableError:
     return UnavailableError(
-        f"cannot start {call.endpoint}: its deadline has passed; call again with a longer timeout",
+        f"cannot start {call.endpoint}: its deadline has passed; retry with a longer timeout",
         reason="deadline",
     )
 
@@ -816,18 +817,17 @@ def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
         size = sum(len(text.encode()) for pair in metadata.items() for text in pair)
     except (AttributeError, UnicodeEncodeError) as error:
         raise RejectedError(
-            f"the metadata of a call must be texts that UTF-8 can encode; found {metadata!r}",
+            f"call metadata must consist of strings that can be encoded as UTF-8, got {metadata!r}",
             reason="bad_request",
         ) from error
     if len(metadata) > limits.RPC_METADATA_PAIRS or size > limits.RPC_METADATA_MAX:
         raise LimitError(
-            f"the metadata of a call has {len(metadata)} pairs and {size} bytes; use at most "
+            f"the call metadata has {len(metadata)} pairs and {size} bytes; use at most "
             f"{limits.RPC_METADATA_PAIRS} pairs and {limits.RPC_METADATA_MAX} bytes"
         )
     if any(len(key) > METADATA_KEY_CHARS for key in metadata):
         raise LimitError(
-            f"a metadata key of a call is too long; use keys of at most {METADATA_KEY_CHARS} "
-            "characters"
+            f"a call metadata key is too long; use keys of at most {METADATA_KEY_CHARS} characters"
         )
     return dict(metadata)
 
@@ -835,7 +835,7 @@ def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
 def _incomplete(call: CallFrame) -> UnavailableError:
     return UnavailableError(
         f"cannot start {call.endpoint}: its deadline passed before all of its {call.size} bytes "
-        f"arrived, or nothing arrived for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; call again with a "
+        f"arrived, or nothing arrived for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; retry with a "
         "longer timeout",
         reason="deadline",
     )
@@ -843,19 +843,19 @@ def _incomplete(call: CallFrame) -> UnavailableError:
 
 def _too_large(part: str, size: int) -> LimitError:
     return LimitError(
-        f"the {part} would take {size} bytes, and the limit is {limits.RPC_BODY_MAX}; "
-        "send it as a stream, in several items"
+        f"the {part} would take {size} bytes, and the limit is {limits.RPC_BODY_MAX}; stream the "
+        "data in smaller items instead"
     )
 
 
 def _result_too_large(size: int) -> RemoteError:
     return RemoteError(
         f"the handler was executed, but its result would take {size} bytes, and the limit is "
-        f"{limits.RPC_BODY_MAX}; let it yield several items"
+        f"{limits.RPC_BODY_MAX}; yield the data in smaller items instead"
     )
 
 
 def _describe_loss(progress: ReassemblyStatus) -> str:
     if progress is ReassemblyStatus.FULL:
-        return f"incomplete bodies already take {limits.RPC_REASSEMBLY_MAX} bytes"
+        return f"partially received bodies already occupy {limits.RPC_REASSEMBLY_MAX} bytes"
     return "a chunk was lost"

@@ -86,8 +86,8 @@ def current_call() -> Call:
     call = None if context is None else context.call
     if call is None:
         raise RuntimeError(
-            "no handler is running here, so there is no current call; "
-            "pass what you need of the call as an argument"
+            "no handler is running here, so there is no current call; pass the values that you "
+            "need as arguments"
         )
     return call
 

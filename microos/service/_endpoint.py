@@ -75,11 +75,11 @@ class TypedContract:
         service, _, function = name.rpartition(".")
         if not service or not function or len(name) > limits.ENDPOINT_LENGTH:
             raise ValueError(
-                f"an endpoint is named service.function, in at most {limits.ENDPOINT_LENGTH} "
-                f"characters; found {name!r}"
+                "expected an endpoint name of the form service.function with at most "
+                f"{limits.ENDPOINT_TEXT} characters, got {name!r}"
             )
         if timeout is not None and (math.isnan(timeout) or timeout <= 0):
-            raise ValueError(f"{name}: the timeout must be above 0 s, or inf; found {timeout}")
+            raise ValueError(f"{name}: the timeout must be positive or inf, got {timeout}")
         self.name = name
         self.returns = returns
         self.yields = yields
@@ -107,7 +107,7 @@ class TypedContract:
             return arguments, None
         streams = [a for a in arguments if hasattr(a, "__aiter__")]
         if len(streams) > 1:
-            raise TypeError(f"{self.name}: only one argument can be a stream; found {len(streams)}")
+            raise TypeError(f"{self.name}: only one argument can be a stream, got {len(streams)}")
         return tuple(a for a in arguments if a is not streams[0]), streams[0]
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
@@ -131,7 +131,7 @@ class TypedContract:
             reason="bad_request",
             endpoint=self.name,
             path=error.path,
-            fault=error.problem,
+            problem=error.problem,
         )
 
     def decode(self, body: bytes) -> Any:
@@ -225,7 +225,7 @@ class Endpoint(TypedContract):
         if not isinstance(stream, AsyncIterable):
             raise TypeError(
                 f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
-                f"threads; found a value of type {type(stream).__name__}"
+                f"the blocking API, got a value of type {type(stream).__name__}"
             )
         return (*arguments[:index], *arguments[index + 1 :]), stream
 
@@ -237,7 +237,7 @@ class Endpoint(TypedContract):
             RejectedError: If a dict or ORM object passed in place of a record fails validation.
         """
         if not self._required <= len(arguments) <= len(self.parameters):
-            raise TypeError(f"{self.name}: expected {self._arity}, found {len(arguments)}")
+            raise TypeError(f"{self.name}: expected {self._arity}, got {len(arguments)}")
         parts: list[msgspec.Raw] = []
         try:
             for codec, argument in zip(self._codecs, arguments, strict=False):
@@ -254,22 +254,22 @@ class Endpoint(TypedContract):
         Raises:
             RejectedError: With reason `bad_request`, if they don't.
         """
-        fault = ""
+        mismatch = ""
         if bool(flags & RETURNS_ITEMS) != self.yields:
-            fault = (
+            mismatch = (
                 "it returns a stream; declare it with microos.remote(..., yields=...) and read it "
                 "with `async for`"
                 if self.yields
-                else "it returns one value and no stream; declare it with returns=..."
+                else "it returns a single value, not a stream; declare it with returns=..."
             )
         elif bool(flags & TAKES_ITEMS) != (self.stream_index is not None):
-            fault = (
+            mismatch = (
                 f"its argument {self.stream_index + 1} must be an async iterator"
                 if self.stream_index is not None
                 else "none of its arguments can be an async iterator"
             )
-        if fault:
-            message = f"{self.name} was not called: {fault}"
+        if mismatch:
+            message = f"{self.name} was not called: {mismatch}"
             raise mark_as_request_error(
                 RejectedError(message, reason="bad_request", endpoint=self.name)
             )
@@ -333,7 +333,8 @@ class Endpoint(TypedContract):
                 raise  # This came from one of the value's properties.
             raise TypeError(
                 f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
-                f"returned something else: {error.__cause__}; return what it declares"
+                f"returned something else: {error.__cause__}; fix the return value or the "
+                "annotation"
             ) from None
 
 

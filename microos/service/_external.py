@@ -26,7 +26,7 @@ def parse_address(service: str, url: str) -> Address:
         parts, port = urlsplit(""), 0
     if not parts.hostname:
         raise ValueError(
-            f"service {service!r} needs an HTTP URL such as http://10.0.0.9:8080; found {url!r}"
+            f"service {service!r} needs an HTTP URL such as http://10.0.0.9:8080, got {url!r}"
         )
     return Address(parts.hostname, port)
 
@@ -41,7 +41,7 @@ def health_check(url: str) -> Callable[[], None]:
             opener.open(url, timeout=TIMEOUT).close()
         except HTTPError as error:
             error.close()
-            raise ConnectionError(f"{url} answers with status {error.code}") from error
+            raise ConnectionError(f"{url} responded with status {error.code}") from error
         except OSError as error:
             raise ConnectionError(f"{url}: {getattr(error, 'reason', error)}") from error
 

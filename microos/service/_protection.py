@@ -59,7 +59,7 @@ class RateLimit(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if not 0.0 < self.rate < inf or self.burst < 1:
             raise ValueError(
-                f"rate must be above 0 and burst at least 1; found {self.rate} and {self.burst}"
+                f"rate must be positive and burst at least 1, got {self.rate} and {self.burst}"
             )
 
 
@@ -106,8 +106,7 @@ class RateLimiter:
         # Allow for floating-point error in the accumulated intervals.
         if wait > 1e-9 and not (limit.wait and now + wait < deadline):
             raise OverloadedError(
-                f"{self._endpoint} accepts {limit.rate:g} calls a second; call again in "
-                f"{wait:.3f} s",
+                f"{self._endpoint} accepts {limit.rate:g} calls per second; retry in {wait:.3f} s",
                 reason="rate_limit",
                 retry_after=wait,
             )
@@ -135,8 +134,8 @@ class ConcurrencyLimiter:
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             if self._running >= self.limit:
                 raise OverloadedError(
-                    f"{call.endpoint} was not started: {self._running} calls of "
-                    f"{self._service!r} run, as many as end in time; call another instance",
+                    f"{call.endpoint} was not started: {self._service!r} is shedding load at its "
+                    f"concurrency limit of {self._running} calls; retry on another instance",
                     reason="shed",
                     retry_after=self._mean_duration,
                 )

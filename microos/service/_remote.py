@@ -202,7 +202,7 @@ def remote(
         )
     kind = returns if yields is UNSET else yields
     if types.is_stream(kind):
-        raise TypeError(f"{name}: pass the type of the items of a stream: yields=int")
+        raise TypeError(f"{name}: pass the item type of the stream, as in yields=int")
     is_stream = yields is not UNSET
     contract = TypedContract(name, kind, yields=is_stream, idempotent=idempotent, timeout=timeout)
     return RemoteStream(contract) if is_stream else Remote(contract)
@@ -220,9 +220,9 @@ def contract_of(callee: object) -> TypedContract:
     if isinstance(callee, RemoteDecorator):
         raise TypeError(
             f'cannot call {callee.name}: microos.remote("{callee.name}") needs the type of the '
-            "result as returns=..., or a function below it"
+            "result as returns=..., or must decorate a function"
         )
     raise TypeError(
-        f"cannot call {callee!r}: it is neither a remote nor a declared handler; "
-        'pass microos.remote("service.function", returns=...), or put @service.rpc above it'
+        f"cannot call {callee!r}: it is neither a remote nor a declared handler; pass "
+        'microos.remote("service.function", returns=...), or decorate it with @service.rpc'
     )

@@ -126,15 +126,16 @@ class Service:
         labels: Mapping[str, str] | None = None,
         adaptive_limit: bool = False,
     ) -> None:
-        require_str("the name of a service", name)
-        require_str("the version of a service", version)
+        require_str("the service name", name)
+        require_str("the service version", version)
         if is_internal(name) and not self._is_reserved:
             raise ValueError(
                 f"the service name {name!r} is reserved for microos itself; choose another name"
             )
         if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
             raise ValueError(
-                f"a service name has 1..{limits.SERVICE_NAME_LENGTH} characters; found {name!r}"
+                f"expected a service name of 1 to {limits.SERVICE_NAME_TEXT} characters, got "
+                f"{name!r}"
             )
         self.name = name
         """The name by which callers find the service."""
@@ -294,7 +295,7 @@ class Service:
             limit = None
             if rate is not None:
                 if not isinstance(rate, Real):
-                    raise TypeError(f"{self.name}: rate must be a number, found {rate!r}")
+                    raise TypeError(f"{self.name}: rate must be a number, got {rate!r}")
                 burst_size = max(1, round(rate / 10)) if burst is None else burst
                 limit = RateLimit(rate, burst_size, shared, wait)
             elif burst is not None or shared or wait:
@@ -373,10 +374,10 @@ class Service:
         require_count("attempts", attempts)
         if not 1 <= attempts <= limits.EVENT_ATTEMPTS_MAX:
             raise ValueError(
-                f"{self.name}: expected 1..{limits.EVENT_ATTEMPTS_MAX} attempts, found {attempts}"
+                f"{self.name}: expected 1 to {limits.EVENT_ATTEMPTS_MAX} attempts, got {attempts}"
             )
         if start not in (None, "earliest", "latest"):
-            raise ValueError(f'{self.name}: start must be "earliest" or "latest", found {start!r}')
+            raise ValueError(f'{self.name}: start must be "earliest" or "latest", got {start!r}')
         if not durable and (attempts != ATTEMPTS or not ordered or start):
             raise TypeError(f"{self.name}: attempts, ordered and start need durable=True")
         if durable and not group:
@@ -390,8 +391,8 @@ class Service:
             endpoint = _SubscriberEndpoint(self.name, handler, timeout)
             if len(group) > limits.SERVICE_NAME_LENGTH:
                 raise ValueError(
-                    f"{endpoint.name}: the name of its group has {len(group)} characters, and the "
-                    f"limit is {limits.SERVICE_NAME_LENGTH}; pass a shorter one as `group`"
+                    f"{endpoint.name}: its group name has {len(group)} characters, and the limit "
+                    f"is {limits.SERVICE_NAME_LENGTH}; pass a shorter one as `group`"
                 )
             kinds = [parameter.kind for parameter in endpoint.parameters]
             has_streams = endpoint.yields or endpoint.stream_index is not None
@@ -403,9 +404,9 @@ class Service:
                 or kinds[1:] not in second
             ):
                 raise TypeError(
-                    f"{endpoint.name}: a handler of messages takes the value first. The second "
-                    "argument may be its topic, of type str, or with durable=True the event, of "
-                    "type microos.Event. It has no streams"
+                    f"{endpoint.name}: a message handler takes the value as its first argument, "
+                    "optionally followed by the topic (str) or, with durable=True, the event "
+                    "(microos.Event); it cannot use streams"
                 )
             self._declare(endpoint)
             if durable:
@@ -486,23 +487,23 @@ class Service:
         """
         if function is not None and not callable(function):
             raise TypeError(
-                f"a check of {self.name!r} got {function!r}, and needs a function; write "
-                "@service.check() above a function, whose name is that of the check"
+                f"a check of {self.name!r} must be a function, got {function!r}; decorate a "
+                "function with @service.check(), and the check takes its name"
             )
         require_seconds("every", every)
         require_seconds("timeout", timeout)
         if not (every > 0.0 and timeout > 0.0 and fail_after >= 1):
             raise ValueError(
-                f"a check of {self.name!r} needs every and timeout above 0 s and a fail_after of "
-                f"at least 1; found {every}, {timeout} and {fail_after}"
+                f"a check of {self.name!r} needs a positive `every` and `timeout` and a "
+                f"`fail_after` of at least 1, got {every}, {timeout} and {fail_after}"
             )
 
         def declare(function: Callable[[], Any]) -> Callable[[], Any]:
             name = function.__name__
             if signature(function).parameters:
                 raise TypeError(
-                    f"the check {self.name}.{name} has parameters, but nothing can pass arguments; "
-                    "remove them"
+                    f"the check {self.name}.{name} has parameters, but checks are called without "
+                    "arguments; remove them"
                 )
             if name in self._checks:
                 raise ValueError(
@@ -547,7 +548,7 @@ class Service:
         """
         if not callable(function):
             raise TypeError(
-                f"leader_task of {self.name!r} got {function!r}, and needs a function; write "
+                f"a leader task of {self.name!r} must be a function, got {function!r}; write "
                 "@service.leader_task without parentheses"
             )
         name = function.__name__

@@ -93,14 +93,18 @@ class HandlerCall(msgspec.Struct):
     """
 
     endpoint: str
+    """The endpoint name, as `service.function`."""
     arguments: tuple[Any, ...]
+    """The decoded positional arguments for the handler."""
     metadata: Metadata
+    """The metadata that the caller sent. Its keys are case-insensitive."""
     caller: str
     """The name of the calling service, taken from the connection."""
     deadline: float
     """When the caller stops waiting, in seconds on this node's monotonic clock."""
 
     attempt: int
+    """The attempt number, which starts at 1 and increases with each retry or hedge."""
     reply_metadata: dict[str, str]
     """Metadata to send back with the response."""
     _run: Function
@@ -297,7 +301,7 @@ def _bind(
                 return await run_in_steps(call, incoming)
             finally:
                 del access.streams[scope.cancel]
-        message = f"{name}: the token has expired or was revoked; call again with a new one"
+        message = f"{name}: the token has expired or was revoked; retry with a new one"
         raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
 
     async def respond(incoming: IncomingCall) -> bytes | HandlerResponse:

@@ -119,7 +119,7 @@ class Stream(ClosableIterator[T]):
 
 def _node_stopped_error() -> UncertainError:
     return UncertainError(
-        "the stream was interrupted, because this node has stopped; open a node and call again",
+        "the stream was interrupted because this node has stopped; open a node and retry",
         reason="connection_lost",
     )
 
@@ -171,7 +171,7 @@ async def call_with_arguments(
         except Exception as error:
             failure = error
             remote_error = RemoteError(
-                f"{name}: the caller's stream ended early, because its iterator raised "
+                f"{name}: the caller's stream ended early because its iterator raised "
                 f"{type(error).__name__}",
                 reason="caller",
             )

@@ -38,8 +38,8 @@ _json = msgspec.json.Encoder(order="deterministic")
 
 
 METHOD_ERROR = (
-    "{}: a method cannot be a handler; declare a function that calls it, e.g. inside the function "
-    "that makes the service"
+    "{}: a method cannot be a handler; declare a function that calls it, e.g. inside the "
+    "function that creates the service"
 )
 
 
@@ -90,7 +90,7 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
     if inspect.ismethod(handler):
         raise TypeError(METHOD_ERROR.format(name))
     if not inspect.isfunction(handler):
-        raise TypeError(f"{name}: a handler must be a function; found {handler!r}")
+        raise TypeError(f"{name}: a handler must be a function, got {handler!r}")
     try:
         hints = hints_of(handler)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
@@ -114,8 +114,8 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
     returns, returns_stream = _item_type(name, "return", hints["return"], of_async)
     if yields and not returns_stream:
         raise TypeError(
-            f"{name}: it yields, but declares to return {hints['return']}; "
-            f"declare `-> {_stream_name(of_async)}`"
+            f"{name}: it yields, but its return annotation is {hints['return']}; declare `-> "
+            f"{_stream_name(of_async)}`"
         )
     if returns_stream and not yields:
         raise TypeError(
@@ -126,7 +126,10 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
         _parameter(name, parameter, hints[parameter.name], of_async) for parameter in parameters
     ]
     if sum(parameter.is_stream for parameter in found) > 1:
-        raise TypeError(f"{name}: it has two streams as parameters; use one with a union as items")
+        raise TypeError(
+            f"{name}: it has more than one stream parameter; use a single stream whose item type "
+            "is a union"
+        )
     return HandlerSignature(tuple(found), returns, yields)
 
 
@@ -167,7 +170,7 @@ def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, 
     items = get_args(hint)
     if not items:
         raise TypeError(
-            f"{name}: `{hinted}` does not say what its items are; use {_stream_name(of_async)}"
+            f"{name}: `{hinted}` does not specify an item type; use {_stream_name(of_async)}"
         )
     return items[0], True
 

@@ -352,7 +352,7 @@ def test_call_that_sends_a_stream_has_no_time_limit_by_default() -> None:
 def test_stream_that_times_out_after_its_first_items_is_no_failure_of_the_instance() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         for _ in range(40):
-            with pytest.raises(UncertainError, match="did not answer within"):
+            with pytest.raises(UncertainError, match="did not respond within"):
                 async for _ in cluster[0].call(feed.tick, timeout=0.7):
                     pass
             assert not any(i.suspect for i in cluster[0].router.statistics().instances)
@@ -402,7 +402,7 @@ def test_shielded_handler_learns_that_its_call_was_cancelled() -> None:
 
 def test_wrong_metadata_of_an_answer_fails_only_its_call() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
-        with pytest.raises(RemoteError, match="the metadata of a call must be texts"):
+        with pytest.raises(RemoteError, match="call metadata must consist of strings"):
             await cluster[0].call(feed.annotate)
         assert await cluster[0].call(feed.total, 1, numbers(3)) == 4
 

@@ -257,7 +257,7 @@ class FakeMonitor:
 
     async def checks(self, *, service: str, timeout: float) -> FoundChecks:
         if service == "shpo":
-            raise ValueError("no node has the service 'shpo'")
+            raise ValueError("no node runs the service 'shpo'")
         checks = [
             CheckResult("orders", "disk", "a", "passing"),
             CheckResult("stock", "database", "a", "critical", "no \x1b[31m connection", 1.5, 0.25),

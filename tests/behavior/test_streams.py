@@ -115,7 +115,7 @@ async def test_streams_and_single_values_are_not_confused(app: App) -> None:
         await node.call(microos.remote("feed.export", returns=int), 1)
     with pytest.raises(RejectedError, match="its argument 2 must be an async iterator"):
         await node.call(microos.remote("feed.total", returns=int), 1)
-    with pytest.raises(RejectedError, match="it returns one value and no stream"):
+    with pytest.raises(RejectedError, match="it returns a single value, not a stream"):
         await anext(node.call(microos.remote("feed.total", yields=int), 1, lines(1)))
     with pytest.raises(
         TypeError, match=r"feed\.total: argument 2 must be an async iterator, or an"

@@ -53,7 +53,7 @@ PRINTED = {
     "metrics": ["failed: ", "orders: 3.0", "calls: 3 succeeded, 1 failed"],
     "monitor": ["stock is critical", "the database is unreachable", "stock is passing"],
     "router": ["25% for 2.0: {", "100% for 2.0: {'2.0': 200}"],
-    "rpc_calls": ["postponed o-1", "charging o-2", "refused o-3", "o-2: 19.95"],
+    "rpc_calls": ["postponed o-1", "charging o-2", "rejected o-3", "o-2: 19.95"],
     "streams": ["fourth sale", "loaded 750 cents", "20/20", "report is ready"],
     "sync": ["a writes with token", "b writes with token", "b does not wait: ", "a leads: True"],
     "trace": ["span checkout", "handler orders.place", "handler stock.take", "store update stock"],

@@ -76,7 +76,7 @@ def test_a_node_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch) -
     with blocking.open(settings=microos.Settings.local()) as node:
         node.statistics()
         node._bridge._portal.post(lambda: release.wait(10.0))  # type: ignore[attr-defined]
-        with pytest.raises(microos.UnavailableError, match="did not answer within"):
+        with pytest.raises(microos.UnavailableError, match="did not respond within"):
             node.statistics()
         release.set()
 

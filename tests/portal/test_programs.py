@@ -125,7 +125,7 @@ def test_a_node_is_refused_where_it_would_block_or_hang() -> None:
 
 def test_async_handlers_need_an_event_loop() -> None:
     with pytest.raises(
-        TypeError, match="price_in_loop is an `async def` function, and this program"
+        TypeError, match="price_in_loop is an `async def` function, but this application"
     ):
         blocking.open(shop, settings=LOCAL).__enter__()
 

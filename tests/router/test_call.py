@@ -326,8 +326,8 @@ async def test_the_error_at_the_deadline_names_endpoint_node_and_timeout(
 
     asked = nodes(kernel)[0]
     assert str(error) == (
-        f"{endpoint.name}: node 'node-{asked}' did not answer within 0.5 s; the call may have "
-        "been executed, so repeat it only if it is idempotent"
+        f"{endpoint.name}: node 'node-{asked}' did not respond within 0.5 s; the call may have "
+        "been executed, so retry it only if it is idempotent"
     )
 
 

@@ -277,7 +277,7 @@ async def test_middleware_that_does_not_end_is_cancelled_at_the_deadline(
     router = router_on(kernel, stuck)
     began = trio.current_time()
 
-    with pytest.raises(Exception, match="middleware did not end") as caught:
+    with pytest.raises(Exception, match="middleware did not finish") as caught:
         await router._call(SHOP, ("hat",), timeout=1.0)
 
     assert type(caught.value).__name__ == f"{error}Error"

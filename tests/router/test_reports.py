@@ -72,7 +72,7 @@ async def test_only_the_reports_of_two_live_nodes_count(autojump_clock: MockCloc
         return tuple(reason for reason in found.reasons if "report" in reason)
 
     assert report(2) == ()
-    assert report(2, 3) == ("several other nodes report that it fails",)
+    assert report(2, 3) == ("reported as failing by several other nodes",)
     assert report() == ()
 
 

@@ -253,7 +253,7 @@ def test_the_reasons_of_ranks_name_the_cause() -> None:
 
     assert [row.ranked.reasons for row in rank(shop.buy, shop.now)] == [
         (),
-        ("this node cannot reach it",),
+        ("unreachable from this node",),
     ]
     assert rank(wrong, shop.now)[0].ranked.reasons == (
         "no instance announces the endpoint; check its name",
@@ -308,5 +308,5 @@ def test_the_reason_says_whether_an_instance_is_in_another_zone_or_region(
     reasons = {each.zone: each.reasons for each in shown}
 
     assert shown[0].zone == "eu/a"
-    assert "it is in another zone" in reasons["eu/b"]
-    assert "it is in another region" in reasons["us/a"]
+    assert "in another zone" in reasons["eu/b"]
+    assert "in another region" in reasons["us/a"]

@@ -112,10 +112,13 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
         (gives_alien, "Thread objects cannot be encoded"),
         (sentinel, "the default of `count` cannot be written as JSON"),
         (unknown, "cannot be resolved: name 'Missing' is not defined; define the types at module"),
-        (takes_two_streams, "it has two streams as parameters"),
-        (takes_any_stream, "`orders` does not say what its items are"),
+        (takes_two_streams, "it has more than one stream parameter"),
+        (takes_any_stream, "`orders` does not specify an item type"),
         (gives_stream, "it returns .*AsyncIterator.*, but does not yield"),
-        (gives_list, "it yields, but declares to return list.int.; declare `-> AsyncIterator"),
+        (
+            gives_list,
+            "it yields, but its return annotation is list.int.; declare `-> AsyncIterator",
+        ),
         (Shop().sell, "a method cannot be a handler; declare a function that calls it"),
         (plain_with_async_stream, "but the handler is a `def` function; use Iterator.T."),
         (async_with_plain_stream, "but the handler is an `async def` function; use AsyncIterator"),
@@ -184,7 +187,7 @@ def test_a_wrong_argument_is_a_bad_request_that_names_the_argument_and_its_type(
     place = "" if path == "$" else f" - at `{path}`"
     assert str(caught.value) == f"shop.place: {declared}: {fault}{place}"
     assert caught.value.reason == "bad_request"
-    assert caught.value.facts == {"endpoint": "shop.place", "path": path, "fault": fault}
+    assert caught.value.facts == {"endpoint": "shop.place", "path": path, "problem": fault}
 
 
 def test_an_argument_that_looks_like_a_path_does_not_confuse_the_error() -> None:

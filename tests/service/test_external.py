@@ -54,7 +54,7 @@ def test_external_service_is_listed_with_its_address_and_health(port: int) -> No
 
     assert (found.address, found.health) == (f"127.0.0.1:{port}", "passing")
     assert dict(found.labels) == {"url": url, "zone": "a"}
-    assert checks[0].note == f"{url}other answers with status 503"
+    assert checks[0].note == f"{url}other responded with status 503"
 
 
 @pytest.mark.parametrize("url", ["10.0.0.9:8080", "ftp://a", "http://", "http://a:x", "http://[a"])

@@ -102,7 +102,7 @@ def test_a_name_without_service_and_function_is_refused(name: str) -> None:
 
 @pytest.mark.parametrize("timeout", [0.0, -1.0, float("nan")])
 def test_a_timeout_that_is_not_positive_is_refused(timeout: float) -> None:
-    with pytest.raises(ValueError, match="the timeout must be above 0 s, or inf"):
+    with pytest.raises(ValueError, match="the timeout must be positive or inf"):
         remote("a.b", returns=int, timeout=timeout)
 
 

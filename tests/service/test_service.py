@@ -68,7 +68,7 @@ def test_a_function_cannot_be_declared_twice() -> None:
 
 @pytest.mark.parametrize("name", ["", "s" * 129])
 def test_a_service_name_has_1_to_128_characters(name: str) -> None:
-    with pytest.raises(ValueError, match=r"a service name has 1\.\.128 characters"):
+    with pytest.raises(ValueError, match=r"a service name of 1 to 128 characters"):
         Service(name)
 
 
@@ -79,7 +79,7 @@ def test_a_service_cannot_replace_endpoints_of_microos() -> None:
 
 
 def test_a_version_that_is_a_number_is_refused_at_once() -> None:
-    with pytest.raises(TypeError, match=r"version of a service must be a str, got float 1\.5"):
+    with pytest.raises(TypeError, match=r"service version must be a str, got float 1\.5"):
         Service("shop", version=cast(Any, 1.5))
 
 
@@ -131,7 +131,7 @@ def test_invalid_subscriptions_are_refused_when_declared() -> None:
         service.on("order.*", durable=True, group="mail", start="new")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"'order.#': to select all topics below, write `\*\*`"):
         service.on("order.#")
-    with pytest.raises(ValueError, match=r"mail: expected 1\.\.65536 attempts, found 0"):
+    with pytest.raises(ValueError, match=r"mail: expected 1 to 65536 attempts, got 0"):
         service.on("order.*", durable=True, attempts=0)
     with pytest.raises(ValueError, match="has 129 characters, and the limit is 128"):
         service.on("order.*", durable=True, group="g" * 129)(two_texts)
@@ -150,7 +150,9 @@ def test_invalid_checks_are_refused_when_declared() -> None:
     with pytest.raises(TypeError, match=r"shop\.of_table has parameters"):
         service.check(of_table)  # type: ignore[type-var]
     for options in ({"every": 0.0}, {"timeout": float("nan")}, {"fail_after": 0}):
-        with pytest.raises(ValueError, match="a check of 'shop' needs every and timeout above 0"):
+        with pytest.raises(
+            ValueError, match="a check of 'shop' needs a positive `every` and `timeout`"
+        ):
             service.check(**options)
     with pytest.raises(TypeError, match="every must be a number of seconds, got str '5'"):
         service.check(every="5")  # type: ignore[call-overload]

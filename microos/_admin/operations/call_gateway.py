@@ -131,4 +131,4 @@ def _name_argument(error: RejectedError, names: list[str]) -> None:
     position = re.fullmatch(r"\$\[(\d+)\](.*)", str(error.facts.get("path", "")))
     if position is not None and int(position[1]) < len(names):
         path = names[int(position[1])] + position[2]
-        error.facts["details"] = [{"path": path, "message": str(error.facts.get("fault", ""))}]
+        error.facts["details"] = [{"path": path, "message": str(error.facts.get("problem", ""))}]
