@@ -1,7 +1,7 @@
-"""A chat between processes. Each line that you type is a message to all others in the room.
+"""A chat room built on pub/sub. Each line that you type is sent to everyone else in the room.
 
-python examples/chat.py ann                              the first prints its address
-python examples/chat.py bob --join 127.0.0.1:40001       join it, from as many shells as you like
+python examples/chat.py ann                              start a room and print its address
+python examples/chat.py bob --join 127.0.0.1:40001       join it from any number of other shells
 """
 
 import argparse
@@ -20,7 +20,7 @@ class Line:
 
 
 async def show(node: microos.Node, name: str) -> None:
-    """Print what the others write."""
+    """Print the messages from everyone else."""
     async with node.subscribe("chat.lobby", type=Line) as messages:
         async for message in messages:
             if message.value.author != name:

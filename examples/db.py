@@ -1,4 +1,4 @@
-"""Databases: one node serves a SQLite file, and another one writes and searches its records."""
+"""Databases: one node serves a SQLite file, and another writes and queries its records."""
 
 import asyncio
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ async def use(orders: Table[Order]) -> None:
     try:
         await orders.update(order.id, Order("ann", 550), if_version=order.version)
     except microos.ConflictError as error:
-        print("a second change of the same version:", error)
+        print("conflicting update:", error)
 
 
 if __name__ == "__main__":

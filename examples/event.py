@@ -1,4 +1,4 @@
-"""Durable events: a handler fails at first, and gets the event again until it succeeds."""
+"""Durable events: an event is redelivered to its consumer until the handler succeeds."""
 
 import asyncio
 from typing import Any
@@ -10,12 +10,12 @@ mailer = microos.Service("mailer")
 
 @mailer.on("order.placed", group="mailer", durable=True)
 async def confirm(total_cents: int, event: microos.Event[Any]) -> None:
-    """Send a mail. If this raises, or its node is killed, the event is handled again."""
+    """Send a confirmation. If this raises or its node is killed, the event is redelivered."""
     print(f"{event.key}: attempt {event.attempt}")
     if event.attempt == 1:
-        raise OSError("the mail server does not answer")
+        raise OSError("the mail server is not responding")
     sent = microos.current_node().event.topic("mail.sent")
-    await sent.publish(total_cents, key=event.key, id=event.id)  # With an id, it is stored once.
+    await sent.publish(total_cents, key=event.key, id=event.id)  # The id makes this idempotent.
 
 
 async def main() -> None:

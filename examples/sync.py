@@ -1,4 +1,4 @@
-"""Locks: two nodes take turns, and a store that compares fencing tokens refuses late writes."""
+"""Distributed locks: two nodes take turns with increasing fencing tokens, then elect a leader."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import microos.aio
 
 
 async def work(node: microos.Node, name: str) -> None:
-    """Hold the lock for a moment. If it is lost, the block is cancelled."""
+    """Hold the lock briefly. If the lease is lost, the block is cancelled."""
     async with node.sync.lock("ledger", ttl=5.0) as lease:
         print(f"{name} writes with token {lease.token}")
         await asyncio.sleep(0.1)
