@@ -1,7 +1,7 @@
 """Operations on accounts and their access tokens.
 
-An account that could change accounts or signing keys could give itself every scope, so these
-operations need `admin`. Those without a scope check a credential themselves.
+Anyone who can change accounts or signing keys could grant themselves every scope, so these
+operations require `admin`. The operations without a scope verify a credential themselves.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from microos._security.access import ADMIN, Actor, Identity, actor
 if TYPE_CHECKING:
     from microos._node.node import Node
 
-GROUPS["account"] = """Manage the accounts of users, services and programs.
+GROUPS["account"] = """Manage user, service and application accounts.
 
-    Secrets are asked for, or read from standard input. The cluster stores only their hashes.
+    These commands prompt for secrets, or read them from standard input. The cluster stores only
+    their hashes.
     """
-GROUPS["token"] = """Get, show and revoke access tokens.
+GROUPS["token"] = """Issue, inspect and revoke access tokens.
 
-    All commands of `microos` use the token in MICROOS_TOKEN.
+    Every `microos` command authenticates with the token in MICROOS_TOKEN.
     """
 
 AccountName = Annotated[
@@ -56,7 +57,7 @@ class AccountChanged(Struct):
 class AccountSecret(Struct):
     name: str
     secret: str | None
-    """None unless the node has generated it."""
+    """The generated secret, or None if the client supplied its own."""
 
 
 class TokenIssued(Struct):
@@ -92,7 +93,7 @@ async def list_accounts(node: Node) -> list[AccountSummary]:
 @operation(
     "account.create",
     scope=ADMIN,
-    show=lambda account, _: [account["secret"] or f"{account['name']} is created"],
+    show=lambda account, _: [account["secret"] or f"account {account['name']} created"],
 )
 async def create(
     node: Node,
@@ -105,15 +106,15 @@ async def create(
     metadata: Metadata = {},
     timeout: float,
 ) -> AccountSecret:
-    """Create an account, and print its new secret. It cannot be printed again.
+    """Create an account and print its secret.
 
-    With --user, the command asks for a password instead.
+    The secret is shown only once. With --user, the command prompts for a password instead.
 
     Args:
-        scopes: What its tokens may contain; `admin` includes all commands.
-        user: A person, who logs in with a password.
-        redirects: Where a login with this program may return.
-        metadata: Copied into its tokens.
+        scopes: A scope that the account's tokens may carry; `admin` grants access to all commands.
+        user: Create an account for a person, who logs in with a password.
+        redirects: An allowed OAuth redirect URI for logins through this application.
+        metadata: Metadata to include in the account's tokens.
 
     Examples:
         microos account create billing --scope orders:read
@@ -131,7 +132,7 @@ async def create(
     return AccountSecret(name, generated if secret is None else None)
 
 
-@operation("account.update", scope=ADMIN, show="{name} is changed")
+@operation("account.update", scope=ADMIN, show="account {name} updated")
 async def update(
     node: Node,
     name: AccountName,
@@ -142,16 +143,18 @@ async def update(
     metadata: Metadata | None = None,
     timeout: float,
 ) -> AccountChanged:
-    """Change an account. Its tokens end if it gets a new secret, or loses a scope.
+    """Change an account's scopes, secret or metadata.
+
+    Changing the secret or removing a scope revokes the account's tokens.
 
     Args:
-        scopes: Its scopes from now on, instead of the present ones. An empty one removes all.
-        redirects: Where a login with this program may return.
-        metadata: Copied into its tokens.
+        scopes: Replace the account's scopes. An empty string removes them all.
+        redirects: Replace the allowed OAuth redirect URIs.
+        metadata: Replace the metadata included in the account's tokens.
 
     Examples:
         microos account update billing --scope orders:read --scope orders:write
-        openssl rand -hex 32 | tee billing.secret | microos account update billing --secret
+        microos account update billing --secret < billing.secret
     """
     scopes = scopes and tuple(filter(None, scopes))
     await node.auth.accounts.update(
@@ -160,16 +163,18 @@ async def update(
     return AccountChanged(name)
 
 
-@operation("account.disable", scope=ADMIN, resource="account.update", show="{name} is disabled")
+@operation(
+    "account.disable", scope=ADMIN, resource="account.update", show="account {name} disabled"
+)
 async def disable(node: Node, name: AccountName, *, timeout: float) -> AccountChanged:
-    """End the tokens of an account, and give it no new ones."""
+    """Disable an account and revoke its tokens."""
     await node.auth.accounts.update(name, disabled=True, timeout=timeout)
     return AccountChanged(name)
 
 
-@operation("account.enable", scope=ADMIN, resource="account.update", show="{name} is enabled")
+@operation("account.enable", scope=ADMIN, resource="account.update", show="account {name} enabled")
 async def enable(node: Node, name: AccountName, *, timeout: float) -> AccountChanged:
-    """Let a disabled account get tokens again."""
+    """Re-enable a disabled account."""
     await node.auth.accounts.update(name, disabled=False, timeout=timeout)
     return AccountChanged(name)
 
@@ -178,10 +183,10 @@ async def enable(node: Node, name: AccountName, *, timeout: float) -> AccountCha
     "account.delete",
     scope=ADMIN,
     confirm="account {name} will be deleted and its tokens revoked",
-    show="{name} is deleted",
+    show="account {name} deleted",
 )
 async def delete(node: Node, name: AccountName, *, timeout: float) -> AccountChanged:
-    """Delete an account, and end its tokens."""
+    """Delete an account and revoke its tokens."""
     await node.auth.accounts.delete(name, timeout=timeout)
     return AccountChanged(name)
 
@@ -200,10 +205,11 @@ async def recover(
     proof: Annotated[bytes, Meta(max_length=1024), HIDDEN],
     timeout: float,
 ) -> AccountSecret:
-    """Print a new secret for the account NAME, and give it the scope `admin`.
+    """Regain admin access with the cluster secret.
 
-    This is for an operator who has lost the secrets of all administrators. It needs the cluster
-    secret, and no token. The account is created if there is none.
+    Use this if the secrets of all administrators are lost. It gives the account NAME the `admin`
+    scope and a new secret, which it prints. The account is created if it doesn't exist. No token is
+    required.
 
     Example:
         microos account recover ann --secret-file secret
@@ -222,18 +228,20 @@ async def issue(
     ttl: Ttl | None = None,
     audience: Annotated[Strings, CliSyntax(metavar="SERVICE")] = (),
 ) -> TokenIssued:
-    """Ask for the secret of ACCOUNT, and print a token.
+    """Log in to an account and print an access token.
+
+    The command prompts for the secret of ACCOUNT, or reads it from standard input.
 
     Args:
-        scopes: Only this scope of the account. Default: all.
-        ttl: Its lifetime, up to 1h. Default: the node's setting auth.token_ttl.
-        audience: Only this service may get it.
+        scopes: Restrict the token to this scope. Default: all of the account's scopes.
+        ttl: How long the token is valid, at most 1h. Default: the node's auth.token_ttl setting.
+        audience: Restrict the token to this service.
 
     Examples:
         export MICROOS_TOKEN="$(microos token issue ann)"
-        microos token issue billing --scope orders:read --ttl 5m < billing.secret
+        microos token issue billing --scope orders:read --ttl 5m < secret
     """
-    # The empty address makes all local processes share one limit of failed logins.
+    # With an empty address, all local processes share one rate limit for failed logins.
     token = await node.auth.issue(
         name, secret, scopes=scopes, audience=audience, ttl=ttl, address=""
     )
@@ -247,7 +255,9 @@ def _show_claims(claims: Any, _: Arguments) -> Output:
 
 @operation("token.show", scope="", show=_show_claims)
 async def show(node: Node, *, token: TokenText) -> TokenClaims:
-    """Ask for a token, check it, and show its account.
+    """Verify a token and show its account and scopes.
+
+    The command prompts for the token, or reads it from standard input.
 
     Example:
         echo "$MICROOS_TOKEN" | microos token show
@@ -262,25 +272,28 @@ async def show(node: Node, *, token: TokenText) -> TokenClaims:
     scope="",
     mutates=True,
     confirm="the token and the other tokens of its login will be revoked",
-    show="the token is revoked",
+    show="token revoked",
 )
 async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledged:
-    """Ask for a token, and end it with the rest of its login. A refresh token will do as well.
+    """Revoke a token and the login that it belongs to.
 
-    All nodes refuse it within about a second. To end all tokens of an account, disable it.
+    The command prompts for an access token or a refresh token, or reads it from standard input. All
+    nodes reject the token within about a second. To revoke all of an account's tokens, disable the
+    account.
 
     Example:
-        echo "$MICROOS_TOKEN" | microos token revoke
+        echo "$MICROOS_TOKEN" | microos token revoke --yes
     """
     await node.auth.revoke(token, timeout=timeout)
     return Acknowledged()
 
 
-@operation("token.rotate", scope=ADMIN, show="new tokens are signed with a new key")
+@operation("token.rotate", scope=ADMIN, show="signing key rotated")
 async def rotate(node: Node, *, timeout: float) -> Acknowledged:
-    """Sign new tokens with a new key. Present tokens stay valid until they end.
+    """Rotate the key that signs tokens.
 
-    It happens by itself every 30 days.
+    Existing tokens stay valid until they expire. The key is also rotated automatically every 30
+    days.
     """
     await node.auth.rotate(timeout=timeout)
     return Acknowledged()

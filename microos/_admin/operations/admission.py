@@ -1,4 +1,4 @@
-"""Operations that admit machines with join tokens, and revoke them."""
+"""Operations that admit machines with join tokens and revoke their access."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.auth._cluster import AdmittedMachine
 
-GROUPS["cluster"] = """Admit machines with tokens, and revoke them again.
+GROUPS["cluster"] = """Admit and revoke machines, and rotate cluster keys.
 
-    This is for clusters whose first node was started with `--bootstrap tokens`.
+    These commands apply to clusters that were created with `--bootstrap tokens`.
     """
 
 
@@ -46,10 +46,10 @@ class BackupSecret(Struct):
     ),
 )
 async def list_machines(node: Node) -> list[AdmittedMachine]:
-    """List the machines that have joined, what they may announce, and those that were revoked.
+    """List the admitted and revoked machines.
 
-    UNTIL is the end of a member's certificate, which is renewed earlier. For an revoked machine,
-    it is the time of the exclusion.
+    SERVICES lists the services that a machine may register. UNTIL is when its certificate expires
+    unless it is renewed first or, for a revoked machine, when it was revoked.
     """
     return list(node.auth.cluster.machines())
 
@@ -67,12 +67,14 @@ async def create_token(
     uses: Annotated[int, Meta(ge=1, le=limits.REGISTERED_MAX)] = 1,
     timeout: float,
 ) -> JoinTokenCreated:
-    """Print a token with which a new machine joins: `microos-node --join-token TOKEN`.
+    """Create a join token for a new machine.
+
+    Start the new node with `microos-node --join-token TOKEN`.
 
     Args:
-        services: A service that the machine may announce. Default: all.
-        ttl: Its lifetime. Default: 1h.
-        uses: How many machines can join with it.
+        services: A service that the machine may register. Default: any service.
+        ttl: How long the token is valid.
+        uses: How many machines can join with the token.
 
     Example:
         microos cluster token --service orders --ttl 1h
@@ -87,13 +89,14 @@ async def create_token(
     "cluster.revoke",
     scope=ADMIN,
     confirm="{member} will be permanently revoked and can never rejoin",
-    show="{member} is revoked",
+    show="{member} revoked",
 )
 async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRevoked:
-    """Exclude the machine of MEMBER for good, even if it returns with its disk.
+    """Permanently revoke a machine's access to the cluster.
 
-    All members close their links to it within two seconds, and replace the key that it knows.
-    Unused join tokens end, because the machine may have created some.
+    MEMBER is a node's name or ID. The machine can't rejoin, even with its data directory. All
+    members disconnect from it within two seconds and rotate the key that it knows. Unused join
+    tokens are invalidated too, because the machine may have created them.
 
     Example:
         microos cluster revoke node-3f2a
@@ -102,12 +105,13 @@ async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRev
     return MemberRevoked(member)
 
 
-@operation("cluster.rotate", scope=ADMIN, show="all keys are replaced")
+@operation("cluster.rotate", scope=ADMIN, show="all keys rotated")
 async def rotate(node: Node, *, timeout: float) -> Acknowledged:
-    """Replace all keys: of traffic, certificates, stored secrets and backups. No call is lost.
+    """Rotate all cluster keys without downtime.
 
-    Those of traffic and certificates are also replaced every day. To open new backups in another
-    cluster, get their secret with `microos cluster secret`.
+    This covers the keys for traffic, certificates, stored secrets and backups. The traffic and
+    certificate keys are also rotated automatically every day. To restore later backups into another
+    cluster, you need the new secret from `microos cluster secret`.
     """
     await node.auth.cluster.rotate_keys(timeout=timeout)
     return Acknowledged()
@@ -115,9 +119,10 @@ async def rotate(node: Node, *, timeout: float) -> Acknowledged:
 
 @operation("cluster.secret", scope=ADMIN, show="{secret}")
 async def secret(node: Node) -> BackupSecret:
-    """Print the secret that seals backups, until the keys are replaced.
+    """Print the secret that currently encrypts backups.
 
-    A new cluster whose first node has it as MICROOS_SECRET can restore them. Keep it apart from the
+    To restore the backups into a new cluster, start its first node with this secret in
+    MICROOS_SECRET. The secret changes when the keys are rotated. Store it separately from the
     backups.
 
     Example:

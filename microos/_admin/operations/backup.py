@@ -1,4 +1,4 @@
-"""Operations that copy the durable data of a cluster to the client, and restore it."""
+"""Operations that back up a cluster's durable data to the client and restore it."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ if TYPE_CHECKING:
 async def backup(
     node: Node, *, events: bool = False, stale: bool = False, timeout: float
 ) -> AsyncIterator[bytes]:
-    """Write the config with its history, accounts, rules and durable buckets to FILE.
+    """Back up the cluster's durable data to a file.
 
-    All of it belongs to one moment. If the cluster has a secret, FILE is encrypted with it. Locks
-    and in-memory buckets are not included.
+    FILE receives a consistent snapshot of the config and its history, the accounts, the policy and
+    the durable buckets. It is encrypted if the cluster has a secret. Locks and in-memory buckets
+    aren't included.
 
     Args:
-        events: Include the durable events.
-        stale: Copy what the node knows, although no majority of the voters answers.
+        events: Include durable events.
+        stale: Back up this node's replica, even if the cluster has no quorum.
 
     Example:
         microos backup /backups/monday
@@ -56,17 +57,20 @@ async def restore(
     is_last: Annotated[bool, HIDDEN],
     caller: AdminCaller,
 ) -> Acknowledged:
-    """Replace the cluster's config, accounts, rules and durable buckets by those in FILE.
+    """Restore the cluster's durable data from a backup.
 
-    The cluster may be a new one: if all machines are lost, start new nodes as usual first, with the
-    same secret and label. Locks and in-memory buckets stay as they are. Fencing tokens are
-    above all earlier ones. Changes that are made during the command are lost.
+    This replaces the config, accounts, policy and durable buckets with those in FILE, and discards
+    changes made while the command runs. Locks and in-memory buckets are unaffected, and fencing
+    tokens keep increasing.
+
+    If all machines were lost, first start a new cluster with the same secret and label, and restore
+    into that.
 
     Example:
-        microos restore /backups/monday --yes
+        microos restore /backups/monday
     """
     if len(caller.upload) + len(data) > 2 * limits.SNAPSHOT_MAX:
-        raise LimitError("the backup is longer than any that `microos backup` writes")
+        raise LimitError("the file is too large to be a microos backup")
     caller.upload += data
     if is_last:
         data = bytes(caller.upload)

@@ -1,4 +1,4 @@
-"""The operation with which HTTP clients call an endpoint.
+"""The operation through which HTTP clients call an endpoint.
 
 Unlike `microos call`, it accepts arguments by name, collects a stream into one response, and
 continues the client's trace.
@@ -29,7 +29,9 @@ ITEMS_MAX = 1000
 
 class CallOutcome(Struct):
     result: Any
-    """For an endpoint that returns a stream, its items until the timeout, and at most 1000."""
+    """The return value or, for a streaming endpoint, up to 1000 items received before the
+    timeout.
+    """
     is_complete: bool
     """False if the stream had more items."""
     duration_ms: float
@@ -47,14 +49,18 @@ async def call(
     *,
     caller: AdminCaller,
 ) -> CallOutcome:
-    """Call an endpoint. Its handler receives the account, the trace and the remaining time."""
+    """Call an endpoint, propagating the caller's account, trace context and deadline."""
     from microos._telemetry.span_recorder import SERVER, current_span, span
     from microos.service._stream import Stream
 
     service, _, function = endpoint.rpartition(".")
     schema = node.discovery.schema(service, function)
     parameters = signature_of(schema)[0] if schema else None
-    ordered = arguments if isinstance(arguments, list) else _order(endpoint, arguments, parameters)
+    ordered = (
+        arguments
+        if isinstance(arguments, list)
+        else _order_arguments(endpoint, arguments, parameters)
+    )
     started, account = caller.clock.now(), current_identity()
     # A web application that mounts the API may already have started a span for the request.
     parent = caller.headers if current_span() is None else None
@@ -72,7 +78,7 @@ async def call(
                 only=None,
             )
             if isinstance(called, Stream):
-                result, is_complete = await _collect(called)
+                result, is_complete = await _collect_stream(called)
             else:
                 result, is_complete = msgspec.json.decode(await called), True
         except RejectedError as error:
@@ -84,16 +90,16 @@ async def call(
     return CallOutcome(result, is_complete, duration, responder, own._trace.id.hex())
 
 
-def _order(
+def _order_arguments(
     endpoint: str, given: Mapping[str, Any], parameters: Mapping[str, Any] | None
 ) -> list[Any]:
-    """Return named arguments in the order of the `parameters` schema, if this node knows it."""
+    """Return named arguments in the order of the `parameters` schema, if this node has one."""
     if parameters is None:
         if not given:
             return []
         raise RejectedError(
-            f"this node knows no endpoint {endpoint!r} with named arguments; compare the "
-            "name with `microos services`, or pass the arguments as a list",
+            f"no schema found for endpoint {endpoint!r}, so its arguments can't be passed by "
+            "name; check the name with `microos services`, or pass the arguments as a list",
             reason="unknown_endpoint",
         )
     schemas, names = parameters["properties"], list(parameters["properties"])
@@ -109,8 +115,8 @@ def _order(
     return [given.get(name, schemas[name].get("default")) for name in names[:end]]
 
 
-async def _collect(stream: Stream[bytes]) -> tuple[list[Any], bool]:
-    """Return the items of a stream until its timeout, and whether they are all of them."""
+async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
+    """Return the items that a stream yields before its timeout, and whether it was exhausted."""
     collected, size = [], 0
     async with stream as items:
         try:
@@ -127,7 +133,7 @@ async def _collect(stream: Stream[bytes]) -> tuple[list[Any], bool]:
 
 
 def _name_argument(error: RejectedError, names: list[str]) -> None:
-    """Translate a handler's position of an invalid field, such as `$[0].id`, into its name."""
+    """Translate the position of an invalid argument, such as `$[0].id`, into its name."""
     position = re.fullmatch(r"\$\[(\d+)\](.*)", str(error.facts.get("path", "")))
     if position is not None and int(position[1]) < len(names):
         path = names[int(position[1])] + position[2]

@@ -29,7 +29,7 @@ class MemberStatus(Struct):
     address: str
     state: str
     ready: bool | None
-    """None if the member is down or hasn't announced its readiness yet."""
+    """None if the member is down or hasn't reported its readiness yet."""
     seconds: float
     incarnation: int
     score: int
@@ -39,7 +39,7 @@ class MemberStatus(Struct):
 
 
 class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
-    """The statistics of a node, of the calls that it has made, and of its store."""
+    """A node's statistics, including its outgoing calls and its part of the KV store."""
 
     readiness_probe: str
     calls: dict[str, int]
@@ -64,13 +64,14 @@ class ConsoleAccess(Struct):
     show=table("name address state ready seconds last_seen node labels"),
 )
 async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list[MemberStatus]:
-    """List the members of the cluster and their state, as the node sees them.
+    """List the cluster's members and their states.
 
-    A node that restarted without its data directory is listed once. SECONDS tells how long ago the
-    state changed, HEARD how long ago the node last heard from the member.
+    This is the view of the node that you connect to. SECONDS is the time since a member's state
+    last changed, and LAST_SEEN is the number of seconds since it was last heard from. A node that
+    restarted without its data directory is listed only once.
 
     Args:
-        all: Include nodes that were replaced by a newer node of the same name.
+        all: Include nodes that have been replaced by a newer node with the same name.
 
     Example:
         microos members --json
@@ -106,13 +107,15 @@ def _show_status(status: Any, _: Arguments) -> Output:
 
 @operation("status", scope="node:read", anonymous=True, show=_show_status)
 async def status(node: Node) -> NodeStatus:
-    """Show the state of the node: readiness, leader, log, calls, store and queues.
+    """Show a node's readiness, Raft state and statistics.
 
-    `ready` means that the node has joined and caught up with the log. `readiness_probe` is
-    "passing", or the reason why `/health/ready` fails, such as data that is still on its way.
+    `ready` means that the node has joined the cluster and caught up with the Raft log.
+    `readiness_probe` is either "passing" or the reason why `/health/ready` fails, such as an
+    unfinished data transfer.
 
-    `voters_may_fail` is the number of voters that can still fail before config and locks stop
-    working. `calls` and the table of endpoints count the calls that this node has made.
+    `voters_may_fail` is the number of further voters that can fail before the cluster loses its
+    quorum, which stops config changes and locks. `calls` and the endpoint table count this node's
+    outgoing calls.
 
     Example:
         microos status --node 127.0.0.1:7947
@@ -133,20 +136,21 @@ async def status(node: Node) -> NodeStatus:
 
 def _show_findings(findings: Any, _: Arguments) -> Output:
     lines = [f"{each['level']}: {each['problem']}\n  {each['advice']}" for each in findings]
-    return lines or ["nothing is wrong"]
+    return lines or ["no problems found"]
 
 
 @operation("doctor", scope="node:read", anonymous=True, show=_show_findings)
 async def doctor(
     node: Node, *, level: Literal["warning", "critical"] = "warning", caller: AdminCaller
 ) -> list[DoctorFinding]:
-    """Print what is wrong or at risk in the whole cluster, most urgent first, and what helps.
+    """Diagnose problems in the cluster and suggest remedies.
 
-    The node asks all others. `critical` means that something does not work, or that one more
-    failure can stop changes or lose data. The exit code is 0 if nothing is wrong, else 1.
+    The command checks every node and lists the most urgent problems first. A problem is `critical`
+    if something is already broken, or if one more failure could block writes or lose data. The exit
+    code is 1 if any problem is found.
 
     Args:
-        level: The lowest level.
+        level: The minimum severity to report.
 
     Examples:
         microos doctor
@@ -158,13 +162,13 @@ async def doctor(
     return [each for each in diagnose(snapshot) if level in ("warning", each.level)]
 
 
-# The node's token shows the whole cluster, so `node:read` isn't enough.
+# The node's token grants read access to the whole cluster, so `node:read` isn't enough.
 @operation("console", scope=ADMIN_READ)
 async def console(node: Node) -> ConsoleAccess:
-    """Print the URL of the web console, with the token that it requires.
+    """Print the URL of the web console.
 
-    The console shows the whole cluster. With this token, it answers only on the machine of the
-    node, and changes nothing. The token is the same on all nodes of the cluster.
+    The URL includes a read-only access token, which is the same on every node and is accepted only
+    from the node's own machine. Any node's console shows the whole cluster.
 
     Examples:
         microos console
@@ -184,15 +188,15 @@ async def console(node: Node) -> ConsoleAccess:
     show="{node} has left the cluster",
 )
 async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
-    """Remove the node from the cluster for good. Its `microos-node` process then exits.
+    """Decommission a node, removing it from the cluster.
 
-    The node first hands over its data and gives up its vote. Use this to make a cluster smaller,
-    one node at a time. To restart a node, send SIGTERM instead: it then keeps its vote until
-    `raft.dead_after`. The command waits for as long as the handover takes, and fails if it was
-    incomplete.
+    The node hands over its data and gives up its vote, and then its `microos-node` process exits.
+    Use this to scale in, one node at a time. To restart a node, send it SIGTERM instead, so that it
+    keeps its vote until `raft.dead_after`.
 
-    The command is refused while the cluster needs the node for a majority of the voters, or
-    because keys of the store lack a copy.
+    The command waits for as long as the handover takes, and fails if the handover is incomplete. It
+    is rejected while the cluster needs the node for its quorum, or while the KV store is
+    under-replicated.
 
     Example:
         microos leave --node 10.0.0.7:7946
@@ -213,18 +217,18 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
 
 
 def _check_may_leave(node: Node) -> None:
-    """Refuse a departure that would cost the cluster its majority or the last copy of a key.
+    """Reject a departure that would cost the cluster its quorum or the last replica of a key.
 
     Raises:
-        RejectedError: The node is needed for now. Nothing was changed.
+        RejectedError: If the cluster can't spare the node yet.
     """
     now = node.statistics()
-    # One of two voters can leave: the other one is a majority of one.
+    # One of two voters can always leave, because the remaining voter is a majority by itself.
     if now.name in now.voters and len(now.voters) > 2 and not now.voters_may_fail:
         raise RejectedError(
             f"node {now.name!r} cannot leave now: too many of the {len(now.voters)} voters are "
-            "down, so config and locks would stop for good; restart these nodes, or wait until "
-            "`microos status` shows a `voters_may_fail` of at least 1",
+            "down, so the cluster would permanently lose its quorum; restart those nodes, or "
+            "wait until `microos status` shows a `voters_may_fail` of at least 1",
             reason="needed",
         )
     if now.members_alive < 2 or not now.ready:
@@ -232,8 +236,9 @@ def _check_may_leave(node: Node) -> None:
     store = node.kv.statistics()
     if store.slots and store.under_replicated:
         raise RejectedError(
-            f"node {now.name!r} cannot leave now: it may have the last copy of some keys, because "
-            f"{store.under_replicated} slots of the store lack a copy; wait until `microos ring "
-            "show` shows 0 `under_replicated`, or give up dead nodes with `microos ring force-remove`",
+            f"node {now.name!r} cannot leave now: it may hold the last replica of some keys, "
+            f"because {store.under_replicated} slots are under-replicated; wait until `microos "
+            "ring show` reports 0 `under_replicated`, or remove dead nodes with `microos ring "
+            "force-remove`",
             reason="needed",
         )

@@ -1,4 +1,4 @@
-"""Operations on the configuration that all nodes share."""
+"""Operations on the cluster-wide configuration."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ if TYPE_CHECKING:
     from microos.config._layers import ConfigSource
     from microos.config._value import ConfigErrorDetail
 
-GROUPS["config"] = """Read, change and watch the configuration that all nodes share.
+GROUPS["config"] = """Read, change and watch the cluster-wide configuration.
 
-    A PATH is the name of a document, or a field in it, such as orders.limits.per_minute.
+    A PATH names a document or one of its fields, such as orders.limits.per_minute.
     """
 
 
 def _parse_path(text: str) -> str:
     if not all(text.split(".")):
-        raise ValueError(f"expected names joined by dots, found {text!r}")
+        raise ValueError(f"expected dot-separated names, got {text!r}")
     return text
 
 
@@ -61,7 +61,7 @@ class ConfigState(Struct):
 
 
 class ConfigVersionSummary(Struct):
-    """A version without its value, because all values together may be too large to send."""
+    """A version without its value, because the full history could be too large to send."""
 
     name: str
     version: int
@@ -75,21 +75,21 @@ class ConfigWritten(Struct, omit_defaults=True):
     path: str
     version: int
     overridden_by: str = ""
-    """The layer whose value this node uses instead."""
+    """The higher-priority layer that overrides the value on this node, if any."""
     errors: tuple[ConfigErrorDetail, ...] = ()
-    """The fields that running applications reject."""
+    """The validation errors of a value that was forced although running services reject it."""
     dry_run: bool = False
     """Whether the value was only validated. If so, `version` is the current version."""
 
 
 @operation("config.list", scope="config:read", show=lambda names, _: names)
 async def list_documents(node: Node) -> list[str]:
-    """List the names of all documents."""
+    """List the config documents."""
     return list(node.config.paths())
 
 
-# Secrets are never sent in clear, because the user who runs a node needs no cluster secret to
-# connect to it. The command line decrypts them itself.
+# Secrets are never sent as plaintext, because the user who runs a node can connect to it without
+# the cluster secret. The command line decrypts them itself.
 @operation("config.get", scope="config:read", binary=True, show=value_only)
 async def get(
     node: Node,
@@ -99,13 +99,14 @@ async def get(
     sealed: Annotated[bool, HIDDEN] = False,
     timeout: float,
 ) -> ConfigState:
-    """Print the value at PATH as JSON, or null if there is none.
+    """Print a config value as JSON.
 
-    It is the value that programs on this node read, with all `microos config sources`. With --json
-    the version and the revision are printed as well.
+    This is the effective value on the node, merged from all of its sources (see `microos config
+    sources`). With --json, the output includes the version and the revision. The exit code is 1 if
+    PATH doesn't exist.
 
     Args:
-        latest: Include every change made so far; asks a majority first.
+        latest: Make a linearizable read, which requires a quorum.
 
     Example:
         microos config get orders.limits --latest
@@ -125,12 +126,13 @@ async def watch(
     *,
     count: Annotated[int, Meta(ge=1), CliSyntax(metavar="NUMBER")] | None = None,
 ) -> AsyncIterator[ConfigState]:
-    """Print the value at PATH now and after each change, until interrupted.
+    """Print a config value each time it changes.
 
-    Values that change quickly may be skipped. The newest value is always printed.
+    The command prints the current value first and runs until it is interrupted. If the value
+    changes quickly, intermediate values may be skipped, but the latest one is always printed.
 
     Args:
-        count: Exit after this many values.
+        count: Exit after printing this many values.
 
     Example:
         microos config watch orders.limits --json
@@ -152,13 +154,13 @@ def _show_written(written: Any, _: Arguments) -> Output:
         yield f"{path} is at version {written['version']}"
     if layer := written.get("overridden_by"):
         yield StderrNotice(
-            f"the node that answered still uses the value of its {layer}; see "
-            f"`microos config sources {path}`"
+            f"warning: this node's {layer} layer overrides the value; see `microos config sources "
+            f"{path}`"
         )
-    for fault in written.get("errors", ()):
+    for error in written.get("errors", ()):
         yield StderrNotice(
-            f"running programs refuse the value of {fault['path']!r} and keep the last valid "
-            f"one: {fault['message']}"
+            "warning: running services reject this value and keep the last valid one "
+            f"({error['path']}: {error['message']})"
         )
 
 
@@ -175,23 +177,27 @@ async def set_value(
     force: bool = False,
     caller: AdminCaller,
 ) -> ConfigWritten:
-    """Set the value at PATH. VALUE is JSON, so a text needs double quotes.
+    """Set a config value.
 
-    If VALUE is `-`, it is read from standard input. Pass secrets in this way, because all users of
-    this machine can see arguments.
+    VALUE is JSON, so a string needs double quotes or --text. Pass `-` to read it from standard
+    input. Always do that for secrets, because other users of the machine can see command-line
+    arguments.
 
-    If a running program declares another type for the value, it keeps the last valid one, and the
-    command prints a warning.
+    The value is first validated against the types that running services have declared for it. If
+    any of them would reject it, nothing is changed unless you pass --force.
 
     Args:
-        if_version: Only if the document has this version; 0 means that it does not exist.
-        reason: Appears in the history.
-        secret: Seal the value with the cluster secret.
+        if_version: Write only if the document has this version; 0 means that it must not exist.
+        reason: A description of the change, which is recorded in the history.
+        secret: Encrypt the value with the cluster secret.
+        dry_run: Validate the value without storing it.
+        force: Store the value even if running services would reject it. They keep using the last
+            valid value.
 
     Examples:
         microos config set orders '{"limits": {"per_minute": 100}}'
+        microos config set orders.limits.per_minute 200 --dry-run
         microos config set orders.limits.per_minute 200 --if-version 1
-        microos config set greeting '"hello"'
         microos config set greeting hello --text
         microos config set orders - < orders.json
         echo "$PASSWORD" | microos config set db.password - --text --secret
@@ -232,7 +238,7 @@ async def set_value(
     scope="config:write",
     http="DELETE /config/{path}",
     confirm="config {path} will be deleted on all nodes",
-    show="{path} is deleted",
+    show="{path} deleted",
 )
 async def delete(
     node: Node,
@@ -242,11 +248,13 @@ async def delete(
     reason: Reason = "",
     timeout: float,
 ) -> ConfigWritten:
-    """Delete the document or the field at PATH, whether or not it exists.
+    """Delete a config document or field.
+
+    Deleting a PATH that doesn't exist isn't an error.
 
     Args:
-        if_version: Only if the document has this version; 0 means that it does not exist.
-        reason: Appears in the history.
+        if_version: Delete only if the document has this version; 0 means that it must not exist.
+        reason: A description of the change, which is recorded in the history.
     """
     version = await node.config.delete(path, if_version=if_version, reason=reason, timeout=timeout)
     return ConfigWritten(path, version)
@@ -265,10 +273,11 @@ async def delete(
 async def history(
     node: Node, name: Path, *, namespace: Name = "default"
 ) -> list[ConfigVersionSummary]:
-    """List the last versions of the document NAME, newest first.
+    """List the recent versions of a document, newest first.
 
     Args:
-        namespace: `microos` has the documents `routes` and `log-levels`.
+        namespace: The document's namespace. Use `microos` for the built-in documents `routes` and
+            `log-levels`.
     """
     return [
         project(ConfigVersionSummary, each)
@@ -282,9 +291,10 @@ async def history(
 async def diff(
     node: Node, path: Path, first: HistoryVersion, second: HistoryVersion | None = None
 ) -> list[str]:
-    """Print how the value at PATH differs between version FIRST and SECOND, or the newest one.
+    """Compare two versions of a config value.
 
-    Secrets are not compared.
+    The command prints a unified diff of PATH between versions FIRST and SECOND. SECOND defaults to
+    the latest version. Secrets aren't compared.
 
     Example:
         microos config diff orders 3 5
@@ -296,8 +306,8 @@ async def diff(
     def lines(version: int) -> list[str]:
         if version not in values:
             raise RejectedError(
-                f"config {path!r} has no version {version} in its history; choose one that "
-                "`microos config history` lists"
+                f"config {path!r} has no version {version} in its history; `microos config "
+                "history` lists the available versions"
             )
         encoded = msgspec.json.encode(to_jsonable(values[version]), order="sorted").decode()
         return [] if values[version] is None else msgspec.json.format(encoded).splitlines()
@@ -311,7 +321,7 @@ async def diff(
     "config.rollback",
     scope="config:write",
     http="POST /config/{path}/rollback",
-    # The documents of this namespace belong to commands that need other scopes.
+    # The built-in documents are managed by other commands, which require other scopes.
     scope_for=lambda given: ADMIN if given.get("namespace") == "microos" else "config:write",
     show=_show_written,
 )
@@ -325,12 +335,15 @@ async def rollback(
     namespace: Name = "default",
     timeout: float,
 ) -> ConfigWritten:
-    """Set the value at PATH to that of an earlier VERSION. This makes a new version.
+    """Restore a config value from an earlier version.
+
+    The rollback is recorded as a new version.
 
     Args:
-        if_version: Only if the document has this version; 0 means that it does not exist.
-        reason: Appears in the history.
-        namespace: `microos` has the documents `routes` and `log-levels`.
+        if_version: Write only if the document has this version; 0 means that it must not exist.
+        reason: A description of the change, which is recorded in the history.
+        namespace: The document's namespace. Use `microos` for the built-in documents `routes` and
+            `log-levels`.
     """
     version = await node.config.rollback(
         path, version, if_version=if_version, reason=reason, namespace=namespace, timeout=timeout
@@ -354,16 +367,17 @@ async def audit(
     reverse: bool = False,
     namespace: Name = "default",
 ) -> list[AuditRecord]:
-    """List the last changes of all documents, newest first.
+    """List recent changes to all documents, newest first.
 
     Args:
-        name: Only changes of this document.
-        author: Only changes by this node.
-        since: Only changes in the last SECONDS.
-        limit: Print at most this many.
-        offset: Number of changes to skip.
-        reverse: Print the oldest change first.
-        namespace: `microos` has the documents `routes` and `log-levels`.
+        name: Show only changes to this document.
+        author: Show only changes made by this node.
+        since: Show only changes since this time, such as 1h (ago) or 2026-12-31T18:00.
+        limit: The maximum number of changes to show.
+        offset: The number of changes to skip.
+        reverse: Show the oldest changes first.
+        namespace: The documents' namespace. Use `microos` for the built-in documents `routes` and
+            `log-levels`.
     """
     return list(
         node.config.audit(
@@ -392,8 +406,8 @@ def _unset_path(sources: Any, arguments: Arguments) -> str:
 async def sources(
     node: Node, path: Annotated[Name, CliSyntax(complete="documents")] = ""
 ) -> list[ConfigSource]:
-    """List where this node reads its configuration, or the value at PATH in each source.
+    """List the sources of the node's configuration.
 
-    Later sources win.
+    With PATH, show the value that each source provides for it. Later sources override earlier ones.
     """
     return list(node.config.sources(path))

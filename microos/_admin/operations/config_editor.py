@@ -23,7 +23,9 @@ class DocumentSummary(Struct):
     name: str
     version: int
     time: int | None = None
-    """The last change in Unix milliseconds. Null if that is old, or the document is local."""
+    """The Unix time of the last change in milliseconds, or null if the change is no longer in the
+    audit log or the document is local.
+    """
     author: str | None = None
 
 
@@ -41,7 +43,7 @@ class DocumentHistory(Struct):
     value: Any
     history: list[DocumentRevision]
     effective: Any | UnsetType = UNSET
-    """The value on this node, if files, the environment or overrides change it."""
+    """The effective value on this node, if a file, the environment or an override changes it."""
 
 
 class DocumentValidation(Struct):

@@ -1,7 +1,7 @@
-"""Operations behind the overview and the charts of the web console. They have no commands.
+"""Operations behind the web console's overview and charts. They have no commands.
 
-Times are Unix milliseconds and rates are per second. Each `*_history` has 30 points over the
-requested `span`, and each chart has 60.
+Times are Unix times in milliseconds, and rates are per second. Each `*_history` has 30 points over
+the requested `span`, and each chart has 60.
 """
 
 from __future__ import annotations
@@ -28,23 +28,26 @@ if TYPE_CHECKING:
     from microos._node.node import Node
 
 EVENT_MESSAGES = {
-    "breaker.opened": ("{by} no longer calls {endpoint} on {node}", "#/nodes/{node}"),
-    "config.changed": ("{author} has changed the config {name}", "#/config/{name}"),
-    "leader.changed": ("{node} leads the cluster", "#/nodes/{node}"),
-    "lock.lost": ("{node} has lost the lock {name}", "#/locks"),
-    "member.died": ("{node} has died", "#/nodes"),
-    "member.joined": ("{node} has joined", "#/nodes/{node}"),
-    "member.left": ("{node} has left", "#/nodes"),
-    "service.appeared": ("{node} provides {service}", "#/services/{service}"),
-    "service.disappeared": ("{node} no longer provides {service}", "#/services"),
-    "service.health": ("The health of {service} on {node} is {health}", "#/services/{service}"),
+    "breaker.opened": (
+        "{by} opened its circuit breaker for {endpoint} on {node}",
+        "#/nodes/{node}",
+    ),
+    "config.changed": ("{author} changed config {name}", "#/config/{name}"),
+    "leader.changed": ("{node} became the leader", "#/nodes/{node}"),
+    "lock.lost": ("{node} lost lock {name}", "#/locks"),
+    "member.died": ("{node} died", "#/nodes"),
+    "member.joined": ("{node} joined", "#/nodes/{node}"),
+    "member.left": ("{node} left", "#/nodes"),
+    "service.appeared": ("{service} registered on {node}", "#/services/{service}"),
+    "service.disappeared": ("{service} deregistered from {node}", "#/services"),
+    "service.health": ("Health of {service} on {node} changed to {health}", "#/services/{service}"),
 }
 """The message and link of each event that `monitor/_platform_events.py` publishes."""
 
 WARNING_EVENTS = ("breaker.opened", "lock.lost", "member.died", "service.disappeared")
 
 POLL_INTERVAL, TRAFFIC_INTERVAL = 0.25, 2.0
-"""Seconds between two checks for changes, and between two notifications about traffic."""
+"""Seconds between polls for changes, and between traffic notifications."""
 
 
 class NodeState(Struct):
@@ -211,7 +214,7 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
 
 @view("view.metrics", "GET /metrics", scope="node:read", resource="history")
 async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterCharts:
-    """Return charts of calls, the store, CPU usage and Raft commits."""
+    """Return charts of calls, the KV store, CPU usage and Raft commits."""
     from statistics import median
 
     cluster = await ClusterView.with_traffic(caller, span)
@@ -236,7 +239,7 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
         Chart("calls.duration", "ms", "Call latency, all services", latency("rpc")),
         Chart("calls.errors", "ratio", "Error rate, all services", [errors]),
         Chart("calls.rate", "/s", "Call rate, all services", [rates]),
-        Chart("store.duration", "ms", "Read and write latency of the store", latency("kv")),
+        Chart("store.duration", "ms", "KV store latency", latency("kv")),
         Chart("node.cpu", "ratio", "CPU usage by node", usage),
         Chart("raft.commit", "ms", "Raft commit latency", latency("commit")),
     ]

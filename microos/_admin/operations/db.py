@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from microos.db._databases import ServedBy
     from microos.db._table import Record
 
-GROUPS["db"] = "Read, search and change the records of databases that nodes serve."
+GROUPS["db"] = "Query and modify records in the cluster's databases."
 
 
 def _parse_condition(text: str) -> tuple[str, Any]:
@@ -98,9 +98,10 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
 async def read(
     node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
 ) -> Record[Any] | None:
-    """Print the record ID of TABLE as JSON, or nothing if there is none.
+    """Print a record as JSON.
 
-    With --json its version and times are printed as well.
+    With --json, the output includes the record's version and timestamps. The exit code is 1 if the
+    record doesn't exist.
 
     Example:
         microos db read shop orders o-1
@@ -124,19 +125,20 @@ async def search(
     limit: Annotated[int, Meta(ge=1)] = 10,
     timeout: float,
 ) -> AsyncIterator[Record[Any]]:
-    """Print the ids and records of TABLE that fulfil all conditions.
+    """Print the records that match all conditions.
 
-    A FIELD may end with __in, __prefix, __lt, __lte, __gt or __gte. A text that looks like a number
-    needs double quotes.
+    A FIELD may have the suffix __in, __prefix, __lt, __lte, __gt or __gte. A string that looks like
+    a number needs double quotes.
 
     Args:
-        order_by: Sort by this field. Default: by id.
-        reverse: Print the largest values first.
-        limit: Print at most this many.
+        order_by: Sort by this field. Default: the record ID.
+        reverse: Sort in descending order.
+        limit: The maximum number of records to print.
 
     Examples:
-        microos db search shop orders customer=ann total__gte=10 --order-by total
-        microos db search shop orders 'customer__in=["ann", "bob"]' 'zip="1010"'
+        microos db search shop orders customer=ann total__gte=10
+        microos db search shop orders 'customer__in=["ann", "bob"]'
+        microos db search shop orders 'zip="1010"' --order-by total
     """
     handle, after = node.db.table(table, database=database), ""
     while limit > 0:
@@ -155,7 +157,9 @@ async def search(
 async def count(
     node: Node, database: DatabaseName, table: TableName, where: Conditions = {}, *, timeout: float
 ) -> RecordCount:
-    """Print the number of records of TABLE that fulfil all conditions, as in `microos db search`.
+    """Count the records that match all conditions.
+
+    Conditions have the same syntax as in `microos db search`.
 
     Example:
         microos db count shop orders customer=ann
@@ -181,11 +185,13 @@ async def put(
     if_version: Version | None = None,
     timeout: float,
 ) -> RecordWritten:
-    """Write VALUE, which is JSON, as the record ID of TABLE. A program must have created the table.
+    """Create or replace a record.
+
+    VALUE is JSON. An application must already have created the table.
 
     Args:
-        ttl: Lifetime of the record. Default: until it is deleted.
-        if_version: Only if the record has this version; 0 means that it does not exist.
+        ttl: Delete the record after this long. Default: never.
+        if_version: Write only if the record has this version; 0 means that it must not exist.
 
     Example:
         microos db put shop orders o-1 '{"customer": "ann", "total": 12}'
@@ -200,7 +206,7 @@ async def put(
     scope="db:write",
     http="DELETE /databases/{database}/{table}/{id:path}",
     confirm="record {id} will be deleted from {table}",
-    show="{table} {id} is deleted",
+    show="{table} {id} deleted",
 )
 async def delete(
     node: Node,
@@ -211,10 +217,12 @@ async def delete(
     if_version: Version | None = None,
     timeout: float,
 ) -> RecordDeleted:
-    """Delete the record ID of TABLE, whether or not it exists.
+    """Delete a record.
+
+    Deleting a record that doesn't exist isn't an error.
 
     Args:
-        if_version: Only if the record has this version; 0 means that it does not exist.
+        if_version: Delete only if the record has this version; 0 means that it must not exist.
     """
     await node.db.table(table, database=database).delete(id, if_version=if_version, timeout=timeout)
     return RecordDeleted(id)
@@ -224,10 +232,14 @@ async def delete(
     "db.deregister",
     scope="db:write",
     confirm="the name {database} will be released for a different database",
-    show="{database} can be another database now",
+    show="database {database} deregistered",
 )
 async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
-    """Let nodes serve another database as DATABASE, because the present one is gone for good."""
+    """Release the name of a database that has been lost.
+
+    The cluster remembers which database a name refers to, and rejects any other. After this
+    command, nodes can serve a different database as DATABASE.
+    """
     await node.db.deregister(database, timeout=timeout)
     return DatabaseDeregistered(database)
 
@@ -257,14 +269,14 @@ async def list_traffic(
 class RecordPage(Struct):
     records: list[Record[Any]]
     next: str
-    """The `after` of the next page. Empty if there is none."""
+    """The `after` value for the next page, or an empty string if this is the last page."""
 
 
 @view("db.page", "GET /databases/{database}/{table}", scope="db:read", resource="db.search")
 async def read_page(
     node: Node, database: DatabaseName, table: TableName, after: str = "", *, timeout: float
 ) -> RecordPage:
-    """Return up to 50 records of a table, ordered by id."""
+    """Return up to 50 records from a table, ordered by ID."""
     handle = node.db.table(table, database=database)
     page = await handle.search(limit=PAGE_SIZE, after=after, timeout=timeout)
     return RecordPage(list(page), page.next)

@@ -1,4 +1,4 @@
-"""Operations on durable events and on transient messages."""
+"""Operations on durable events and transient pub/sub messages."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 GROUPS["event"] = """Publish, read and manage durable events.
 
-    In a TOPIC to read, `*` replaces one word and `**` any number of words. The default is all
-    topics but those of microos and those of dead letters.
+    When you read events, TOPIC is a pattern in which `*` matches one word and `**` matches any
+    number of words. It defaults to all topics except system topics and dead-letter topics.
     """
 
 UNITS = {
@@ -51,7 +51,7 @@ def _parse_size(text: str) -> int:
     unit = text[len(number) :].lower() or "b"
     sizes = {name.lower(): size for name, size in UNITS.items()}
     if not number.isdecimal() or unit not in sizes:
-        raise ValueError(f"expected a size such as 500MB or 2GiB, found {text!r}")
+        raise ValueError(f"expected a size such as 500MB or 2GiB, got {text!r}")
     return int(number) * sizes[unit]
 
 
@@ -100,7 +100,10 @@ class RetentionPolicy(Struct):
     "publish", scope="event:write", http="POST /messages/{topic}", show="{subscribers} subscribers"
 )
 async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:
-    """Send MESSAGE, which is JSON, to all subscribers of TOPIC; print how many there are.
+    """Publish a transient message to a topic.
+
+    MESSAGE is JSON. It is delivered to the topic's current subscribers, and the command prints how
+    many there are. To store a message durably, use `microos event publish`.
 
     Examples:
         microos publish order.placed '{"id": "o-1", "total": 995}'
@@ -120,12 +123,13 @@ async def subscribe(
     *,
     group: Annotated[str, CliSyntax(metavar="NAME")] = "",
 ) -> AsyncIterator[MessageReceived]:
-    """Print each message to the topics that match PATTERN, until Ctrl-C.
+    """Print transient messages as they are published.
 
-    In a PATTERN, `*` replaces one word and `**` any number of words.
+    In a PATTERN, `*` matches one word of a topic and `**` matches any number of words. The command
+    runs until it is interrupted.
 
     Args:
-        group: Share the messages with the other subscribers of this group.
+        group: Join this consumer group, whose consumers share the messages between them.
 
     Examples:
         microos subscribe order.placed
@@ -140,22 +144,25 @@ async def subscribe(
 async def publish(
     node: Node, topic: TopicName, value: Json, *, key: str = "", id: str = "", timeout: float
 ) -> EventPublished:
-    """Store an event, and print its id. VALUE is JSON, so a text needs double quotes.
+    """Publish a durable event and print its ID.
+
+    VALUE is JSON, so a string needs double quotes or --text.
 
     Args:
-        key: Events with the same key are handled in order.
-        id: If the topic had this id in the last ten minutes, nothing is stored.
+        key: The ordering key. Events with the same key are handled in order.
+        id: The event ID. An event is dropped as a duplicate if its ID was published to the topic in
+            the last ten minutes.
 
     Example:
-        microos event publish order.placed '{"id": "o-1", "total": 995}' --key o-1
+        microos event publish order.placed '{"total": 995}' --key o-1
     """
     return EventPublished(
         await node.event.topic(topic).publish(value, key=key, id=id, timeout=timeout)
     )
 
 
-def _sendable(event: Event[Any], caller: AdminCaller) -> Event[Any]:
-    """Replace a value by its JSON text if it has an integer that is too large for MessagePack."""
+def _make_encodable(event: Event[Any], caller: AdminCaller) -> Event[Any]:
+    """Replace a value with its JSON encoding if it has an integer too large for MessagePack."""
     if caller.sends_json:
         return event
     try:
@@ -190,10 +197,12 @@ async def tail(
     after: Annotated[Position | None, HIDDEN] = None,
     caller: AdminCaller,
 ) -> AsyncIterator[Event[Any]]:
-    """Print new events, until Ctrl-C.
+    """Print events as they are published.
+
+    The command runs until it is interrupted.
 
     Args:
-        since: Begin with events of this time: 10m ago, or 2026-12-31T18:00.
+        since: Start with the events since this time, such as 10m (ago) or 2026-12-31T18:00.
 
     Examples:
         microos event tail 'order.*'
@@ -203,7 +212,7 @@ async def tail(
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):
-                yield _sendable(event, caller)
+                yield _make_encodable(event, caller)
 
 
 @operation(
@@ -218,19 +227,19 @@ async def search(
     since: UnixTime = 0.0,
     until: UnixTime = 0.0,
     after: Annotated[Position | None, HIDDEN] = None,
-    # The command requests one more than it prints, to learn whether there are more.
+    # The command requests one extra event to find out whether there are more than it prints.
     limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
     caller: AdminCaller,
 ) -> AsyncIterator[Event[Any]]:
-    """Print events that are still kept, the oldest first.
+    """Search the retained events, oldest first.
 
     Args:
-        key: Only events with this key.
-        origin: Only events of this service or node.
-        since: Begin with events of this time: 10m ago, or 2026-12-31T18:00.
-        until: Only events before this time.
-        limit: Print at most this many.
+        key: Show only events with this key.
+        origin: Show only events published by this service or node.
+        since: Show only events since this time, such as 10m (ago) or 2026-12-31T18:00.
+        until: Show only events before this time.
+        limit: The maximum number of events to print.
         reverse: Print the newest events first.
 
     Examples:
@@ -247,28 +256,28 @@ async def search(
         limit=limit,
         reverse=reverse,
     ):
-        yield _sendable(event, caller)
+        yield _make_encodable(event, caller)
 
 
 @operation("event.chain", scope="event:read", show=_show_event)
 async def chain(
     node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: AdminCaller
 ) -> AsyncIterator[Event[Any]]:
-    """Print all events with KEY, of all topics, the oldest first.
+    """Print all events with a key, across topics, oldest first.
 
     Example:
         microos event chain o-1
     """
     for event in await node.event.chain(key):
-        yield _sendable(event, caller)
+        yield _make_encodable(event, caller)
 
 
 @operation("event.groups", scope="event:read", show=table("name patterns consumers lag failing"))
 async def groups(node: Node) -> list[GroupInfo]:
-    """List the groups of durable subscribers.
+    """List the consumer groups and their lag.
 
-    `lag` counts the events that a group has not handled yet, up to 10000. `failing` counts those
-    among them whose handler has raised. They will be handled again.
+    LAG is the number of events that a group has yet to handle, capped at 10000. FAILING is the
+    number of those whose handler has raised an exception and that will be retried.
 
     Example:
         microos event groups
@@ -280,12 +289,12 @@ async def groups(node: Node) -> list[GroupInfo]:
     "event.retry",
     scope="event:write",
     http="POST /streams/{topic}/retry",
-    show="dead letters published again: {count}",
+    show="dead letters republished: {count}",
 )
 async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersRetried:
-    """Publish the dead letters of TOPIC again, each for the group that could not handle it.
+    """Republish a topic's dead letters.
 
-    Each dead letter is published again once.
+    Each dead letter is republished once, and only to the consumer group that failed to handle it.
 
     Example:
         microos event retry order.placed
@@ -298,7 +307,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
     scope="event:write",
     http="DELETE /groups/{group}",
     confirm="consumer group {group} and its offsets will be deleted",
-    show="{group} is deleted",
+    show="consumer group {group} deleted",
 )
 async def delete_group(
     node: Node,
@@ -308,10 +317,10 @@ async def delete_group(
     *,
     timeout: float,
 ) -> GroupDeleted:
-    """Delete a GROUP without members, whether or not it exists.
+    """Delete a consumer group that has no consumers.
 
-    A handler that joins it again creates a new group, which by default handles all retained
-    events again.
+    Deleting a group that doesn't exist isn't an error. If a consumer joins GROUP later, the group
+    is created anew and by default handles all retained events again.
 
     Example:
         microos event delete-group mailer
@@ -321,7 +330,10 @@ async def delete_group(
 
 
 def _show_retention(policy: Any, _: Arguments) -> Output:
-    yield f"events are kept for {policy['seconds'] / 3600:g}h, up to {_format_size(policy['size'])}"
+    yield (
+        f"events are retained for {policy['seconds'] / 3600:g}h, up to "
+        f"{_format_size(policy['size'])}"
+    )
     for topic, size in policy["quotas"].items():
         yield f"{topic} has a quota of {_format_size(size)}"
 
@@ -342,16 +354,19 @@ async def set_retention(
     quotas: Annotated[Mapping[str, Size], CliSyntax("--quota", "TOPIC=SIZE", _parse_quota)] = {},
     timeout: float,
 ) -> RetentionPolicy:
-    """Change how long, and how many, events are kept. Without options, print the current values.
+    """Show or change the retention policy.
+
+    Without options, the command prints the current policy.
 
     Args:
-        seconds: Remove older events.
-        size: Remove the oldest events above this size.
-        quotas: Refuse events of a topic above this size; 0 ends the quota.
+        seconds: Delete events that are older than this.
+        size: Delete the oldest events when the total size exceeds this, such as 2GB.
+        quotas: Reject new events for TOPIC once it reaches SIZE; 0 removes the quota.
 
     Examples:
         microos event retention
-        microos event retention --max-age 48h --size 2GB --quota sensor.read=500MB
+        microos event retention --max-age 48h --size 2GB
+        microos event retention --quota sensor.read=500MB
     """
     retention = await node.event.retention(
         seconds=seconds, size=size, quotas=quotas, timeout=timeout
@@ -373,7 +388,7 @@ class NewEvent(Struct):
     "event.batch", "POST /events", scope="event:write", resource="event.publish", cloudevents=True
 )
 async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCaller) -> None:
-    """Store events. After an uncertain failure it is safe to repeat them, because they have ids."""
+    """Publish durable events. They are deduplicated by ID, so the request is safe to retry."""
     from microos._telemetry.span_recorder import span
 
     published = 0
@@ -394,7 +409,7 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
                 raise
             raise UncertainError(
                 f"only the first {published} of {len(events)} events were published: {error}; "
-                "repeat the request",
+                "retry the request",
                 reason="interrupted",
             ) from error
         published += len(run)
@@ -403,7 +418,7 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
 class TopicSummary(Struct):
     name: str
     time: int
-    """Unix time of its newest event, in milliseconds."""
+    """The Unix time of the topic's newest event, in milliseconds."""
     groups: list[GroupInfo]
     event_count: int = 0
 
@@ -412,12 +427,12 @@ class TopicList(Struct):
     searched: int
     streams: list[TopicSummary]
     idle_groups: list[GroupInfo]
-    """The groups that subscribe to none of these topics."""
+    """The consumer groups that don't subscribe to any of these topics."""
 
 
 @view("event.topics", "GET /streams", scope="event:read", resource="event.search", local=True)
 async def list_topics(node: Node) -> TopicList:
-    """Return the topics of the newest events, and the groups that subscribe to them."""
+    """Return the topics of the most recent events, with their consumer groups."""
     from microos.event._chunk import EventFilter
 
     newest = await node.event.search(limit=limits.EVENT_BATCH_SIZE, reverse=True)

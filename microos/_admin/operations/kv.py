@@ -1,4 +1,4 @@
-"""Operations on the keys of the replicated store."""
+"""Operations on the replicated key-value store."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from microos._admin.cluster_view import CallRates, ClusterView, Period, rates_of
-from microos._admin.output import json_text, value_only
+from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.kv._bucket import Item
 
-GROUPS["kv"] = "Read and change keys of the replicated store."
+GROUPS["kv"] = "Read and write the replicated key-value store."
 
 BucketName = Annotated[
     str, Meta(min_length=1, max_length=limits.KV_BUCKET_LENGTH), CliSyntax(complete="buckets")
 ]
 Key = Annotated[str, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
 KeyVersion = Annotated[str, Meta(pattern=r"^[0-9]{1,39}$"), CliSyntax(metavar="VERSION")]
-"""Decimal digits, because neither MessagePack nor JavaScript has 128-bit integers."""
-
-WRITTEN = "{bucket} {key} is at version {version}"
+"""A version as a decimal string, because neither MessagePack nor JavaScript has 128-bit
+integers.
+"""
 
 
 class KeyValue(Struct):
@@ -35,7 +35,7 @@ class KeyValue(Struct):
 
 
 class KeyState(Struct):
-    """The value of a key. The version is "0" if it has none."""
+    """A key's value and version. The version is "0" if the key doesn't exist."""
 
     bucket: str
     key: str
@@ -66,16 +66,21 @@ def _check_condition(arguments: Arguments) -> None:
     if_absent, if_version = arguments.get("if_absent"), arguments["if_version"]
     version = int(if_version or 0)
     if if_absent and version:
-        raise ValueError("--if-absent and --if-version exclude each other; give one of them")
+        raise ValueError("--if-absent and --if-version are mutually exclusive")
     if arguments["one"] and (if_absent or if_version):
-        raise ValueError("a conditional write needs a majority and excludes one; remove --one")
+        raise ValueError("a conditional write requires a quorum; remove --one")
     if version >= 1 << 128:
-        raise ValueError(f"a version has at most 128 bits, found {version}; use one from `kv get`")
+        raise ValueError(
+            f"expected a version of at most 128 bits, got {version}; `microos kv get --json` "
+            "prints the current version"
+        )
 
 
-@operation("kv.list", scope="kv:read", show=lambda names, _: names or ["there are no buckets"])
+@operation(
+    "kv.list", scope="kv:read", show=lambda names, _: names or [StderrNotice("no buckets found")]
+)
 async def list_buckets(node: Node, *, timeout: float) -> list[str]:
-    """List the names of all buckets that have values."""
+    """List the buckets that contain keys."""
     return list(await node.kv.buckets(timeout=timeout))
 
 
@@ -85,7 +90,9 @@ async def list_buckets(node: Node, *, timeout: float) -> list[str]:
 async def scan(
     node: Node, bucket: BucketName, prefix: Annotated[str, Meta(max_length=limits.KV_KEY_MAX)] = ""
 ) -> AsyncIterator[KeyValue]:
-    """Print the keys of BUCKET that begin with PREFIX, and their values, sorted by key.
+    """Print the keys and values in a bucket, sorted by key.
+
+    With PREFIX, only the keys that start with it are printed.
 
     Examples:
         microos kv scan carts
@@ -110,13 +117,14 @@ async def scan(
 async def get(
     node: Node, bucket: BucketName, key: Key, *, one: bool = False, timeout: float
 ) -> KeyState:
-    """Print the value of KEY as JSON, or nothing if there is none. The exit code is 0 either way.
+    """Print the value of a key as JSON.
 
-    With --json the version and the remaining lifetime in seconds are printed as well. The version
-    is a text because it has 128 bits. It is "0" if there is no value.
+    The exit code is 1 if the key doesn't exist. With --json, the output includes the remaining TTL
+    in seconds and the version, which is a string because it has 128 bits. A missing key has version
+    "0".
 
     Args:
-        one: Wait for one replica instead of a majority: faster, but less consistent.
+        one: Use consistency level ONE, which is faster than a quorum read but may be stale.
 
     Example:
         microos kv get carts ann
@@ -128,9 +136,11 @@ async def get(
 
 @operation("kv.watch", scope="kv:read", show=value_only)
 async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeyState]:
-    """Print the value of KEY now and after each change, until Ctrl-C; `null` if there is none.
+    """Print the value of a key each time it changes.
 
-    Values that change quickly may be skipped. The newest value is always printed.
+    The command prints the current value first, or `null` if there is none, and runs until it is
+    interrupted. If the value changes quickly, intermediate values may be skipped, but the latest
+    one is always printed.
     """
     async for item in node.kv.existing_bucket(bucket).watch(key):
         yield _state(bucket, key, item)
@@ -140,7 +150,7 @@ async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeySt
     "kv.put",
     scope="kv:write",
     http="PUT /store/{bucket}/{key:path}",
-    show=WRITTEN,
+    show="{bucket} {key} is at version {version}",
     check=_check_condition,
 )
 async def put(
@@ -155,16 +165,18 @@ async def put(
     one: bool = False,
     timeout: float,
 ) -> KeyWritten:
-    """Write VALUE to KEY. VALUE is JSON, so a text needs double quotes.
+    """Set the value of a key.
+
+    VALUE is JSON, so a string needs double quotes or --text.
 
     Args:
-        ttl: Lifetime of the value. Default: until it is deleted.
-        if_absent: Only if the key has no value.
-        if_version: Only if the key has this version; 0 means that it does not exist.
-        one: Wait for one replica instead of a majority: faster, but less consistent.
+        ttl: Delete the key after this long. Default: never.
+        if_absent: Write only if the key doesn't exist.
+        if_version: Write only if the key has this version; 0 means that it must not exist.
+        one: Use consistency level ONE, which waits for a single replica instead of a quorum.
 
     Examples:
-        microos kv put carts ann '["book"]' --ttl 3600
+        microos kv put carts ann '["book"]' --ttl 1h
         microos kv put carts ann '["pen"]' --if-absent
         microos kv put names ann '"Ann"'
         microos kv put names ann Ann --text
@@ -190,13 +202,12 @@ async def increment(
     ttl: Ttl | None = None,
     timeout: float,
 ) -> KeyIncremented:
-    """Add AMOUNT, by default 1, to the number of KEY, and print the new number.
+    """Atomically increment a counter and print its new value.
 
-    Concurrent commands count correctly. Without a value the number is 0. Put -- before a negative
-    AMOUNT.
+    AMOUNT defaults to 1, and a missing key counts as 0. Put -- before a negative AMOUNT.
 
     Args:
-        ttl: Lifetime of the number from now on. Default: it keeps its own.
+        ttl: Reset the counter's TTL to this duration. Default: keep the current TTL.
 
     Example:
         microos kv incr visits home
@@ -210,7 +221,7 @@ async def increment(
     scope="kv:write",
     http="DELETE /store/{bucket}/{key:path}",
     confirm="key {key} will be deleted from {bucket}",
-    show=WRITTEN,
+    show="{bucket} {key} deleted",
     check=_check_condition,
 )
 async def delete(
@@ -222,11 +233,13 @@ async def delete(
     one: bool = False,
     timeout: float,
 ) -> KeyWritten:
-    """Delete KEY, whether or not it exists.
+    """Delete a key.
+
+    Deleting a key that doesn't exist isn't an error.
 
     Args:
-        if_version: Only if the key has this version; 0 means that it does not exist.
-        one: Wait for one replica instead of a majority: faster, but less consistent.
+        if_version: Delete only if the key has this version; 0 means that it must not exist.
+        one: Use consistency level ONE, which waits for a single replica instead of a quorum.
     """
     version = await node.kv.existing_bucket(bucket).delete(
         key,
@@ -246,7 +259,7 @@ class StoreSummary(CallRates):
     slots: int
     fully_replicated: int
     unavailable: list[str]
-    """The owners of slots that aren't alive."""
+    """The replica owners that are down."""
     entries: int
     """Like the two memory fields, this describes only the responding node."""
     memory_bytes: int
@@ -256,7 +269,7 @@ class StoreSummary(CallRates):
 
 @view("kv.summary", "GET /store", scope="kv:read", resource="kv.get")
 async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
-    """Return the replication state, traffic and buckets of the store."""
+    """Return the KV store's replication state, traffic and buckets."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
     alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
     names = {member.node_id: member.name for member in node.members()}
@@ -284,21 +297,21 @@ class KeyPlacement(Struct):
     slot: int | None
     """Null in a durable bucket, whose replicas are the voters."""
     replicas: list[ReplicaState]
-    """The primary comes first."""
+    """The replica set, with the primary first."""
 
 
 class KeyPage(Struct):
     name: str
     entries: list[KeyPlacement]
     next: str | None = None
-    """The `after` of the next page, if there is one."""
+    """The `after` value for the next page, or null if this is the last page."""
 
 
 @view("kv.keys", "GET /store/{bucket}", scope="kv:read", resource="kv.get")
 async def list_keys(
     node: Node, bucket: BucketName, prefix: str = "", after: str | None = None
 ) -> KeyPage:
-    """Return up to 50 keys that begin with a prefix, with their slots and replicas."""
+    """Return up to 50 keys that start with a prefix, with their slots and replicas."""
     from microos.ring.ring import seed_of, slot_of
 
     cluster, ring, page = ClusterView(node), node.kv._ring(), KeyPage(bucket, [])

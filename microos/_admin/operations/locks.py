@@ -1,4 +1,4 @@
-"""Operations that hold locks and leaderships, and list their owners."""
+"""Operations that hold distributed locks and leaderships, and list their holders."""
 
 from __future__ import annotations
 
@@ -37,18 +37,20 @@ async def hold(
     elect: Annotated[bool, HIDDEN] = False,
     caller: AdminCaller,
 ) -> AsyncIterator[LockHeld]:
-    """Run COMMAND while holding the lock NAME; exit with the exit code of COMMAND.
+    """Run a command while holding a distributed lock.
 
-    COMMAND can read its fencing token from MICROOS_FENCING_TOKEN. If the lock is lost, COMMAND is
-    terminated. With --json the lock and its token are printed to standard error.
+    COMMAND receives its fencing token in MICROOS_FENCING_TOKEN, and is terminated if the lock is
+    lost. The exit code is that of COMMAND. With --json, the lock's name and token are printed to
+    standard error.
 
     Args:
-        ttl: How long the lock stays taken if its owner stops responding. Default: the node's
-            setting sync.ttl.
-        wait: Longest wait for the lock; 0 tries once, inf waits forever. Default: the node's
-            setting sync.wait.
-        limit: How many owners may hold the lock at once. If they differ, the lowest limit counts.
-        shared: Hold it together with all others that share it.
+        ttl: How long the lock remains held if its holder stops responding. Default: the node's
+            sync.ttl setting.
+        wait: How long to wait for the lock; 0 tries once and inf waits forever. Default: the node's
+            sync.wait setting.
+        limit: Treat the lock as a semaphore with this many holders. If holders specify different
+            limits, the lowest applies.
+        shared: Acquire the lock in shared mode, alongside other shared holders.
 
     Example:
         microos lock nightly --wait 0 -- ./report.sh --all
@@ -75,9 +77,10 @@ async def hold(
     show=table("namespace name node since waiters token", since=time_cell("since")),
 )
 async def owners(node: Node, name: LockName = "") -> list[LockOwner]:
-    """List the owners of all locks, or of the lock NAME, and how many others wait.
+    """List the held locks and their waiters.
 
-    Leaders are listed as well, in the namespace `microos.leader`.
+    With NAME, show only that lock, and exit with 1 if it isn't held. Elected leaders are listed
+    too, in the namespace `microos.leader`.
 
     Examples:
         microos locks

@@ -26,7 +26,7 @@ class NodeDetail(Struct):
     address: str
     state: str
     since: int | None = None
-    """When it stopped being alive, in Unix milliseconds."""
+    """The Unix time at which it stopped being alive, in milliseconds."""
     zone: str = ""
     incarnation: int = 0
     services: list[str] = []
@@ -35,9 +35,9 @@ class NodeDetail(Struct):
     rights: str = ""
     """What its certificate permits, if the cluster uses join tokens."""
     cpu: float | None = None
-    """The fraction of one processor that it uses. Null if it doesn't respond."""
+    """Its CPU usage as a fraction of one core, or null if it didn't respond."""
     version: str | None = None
-    """Like the next two fields, this is from its last report, and null if it has never reported."""
+    """Like the next two fields, this comes from the node's last report, and is null without one."""
     memory_bytes: int | None = None
     uptime_s: float | None = None
 
@@ -90,7 +90,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
 def _rights(machine: AdmittedMachine) -> str:
     until = datetime.fromtimestamp(machine.until, UTC).strftime("%Y-%m-%d %H:%M UTC")
     services = ", ".join(machine.services) or "all services"
-    return f"may announce {services}, certificate until {until}"
+    return f"may register {services}; certificate expires {until}"
 
 
 def _role(cluster: ClusterView, name: str) -> RaftRoleName:
@@ -105,7 +105,7 @@ class RaftMemberLag(Struct):
     node: str
     role: RaftRoleName
     lag: int | None
-    """The number of log entries that it has yet to apply. Null if it doesn't respond."""
+    """The number of log entries that it has yet to apply, or null if it didn't respond."""
 
 
 class RaftGroupLag(Struct):

@@ -1,4 +1,4 @@
-"""Operations on the authorization policy, and the audit log."""
+"""Operations on the authorization policy and the audit log."""
 
 from __future__ import annotations
 
@@ -30,19 +30,18 @@ if TYPE_CHECKING:
     from microos.auth._auth import Auth
     from microos.monitor._monitor import Denial, FoundDenials
 
-GROUPS["policy"] = """Decide who may call what, and who may use which data.
+GROUPS["policy"] = """Manage the authorization policy.
 
-    A RESOURCE is one of these. In it, `*` replaces any text without `/`.
-        orders.create           calls of this endpoint
+    A RESOURCE has one of these forms, where `*` matches anything except `/`:
+        orders.create           calls to this endpoint
         microos.config.set      the command `microos config set`
-        kv.read/carts           a bucket of the store; also kv.write
-        config.read/orders      a document; also config.write
-        event.read/order.*      messages and events of topics; also event.write
-        db.read/shop.orders     a table of a database; also db.write
+        kv.read/carts           a KV bucket; also kv.write
+        config.read/orders      a config document; also config.write
+        event.read/order.*      messages and events; also event.write
+        db.read/shop.orders     a database table; also db.write
 
-    Of the rules that fit, the one with the highest priority decides. If two have the same priority,
-    the one that denies does. As soon as one rule is about an operation, such as kv.write,
-    everything else in this operation needs a rule as well.
+    The matching rule with the highest priority applies, and a deny rule wins a tie. Once any rule
+    covers an operation such as kv.write, that operation is denied unless a rule allows it.
     """
 
 Source = Annotated[str, CliSyntax(metavar="SERVICE")]
@@ -77,13 +76,15 @@ class PolicyVerdict(Struct):
     allowed: bool
     why: str
     rule: int | None
-    """The number of the rule that decides."""
+    """The number of the rule that applies, if any."""
 
 
 def decide(
     auth: Auth, resource: str, account: str, source: str, scope: str | None = None
 ) -> Decision:
-    """Return the decision of the policy. An admin operation also needs its own scope."""
+    """Return the policy's decision, taking the scope that an admin operation requires into
+    account.
+    """
     for each in operations().values():
         if each.scope and COMMAND + each.resource == resource:
             scope = command_scope(each.scope, auth.accounts.get(account).scopes if account else ())
@@ -93,7 +94,7 @@ def decide(
 
 def _show_rules(policy: Any, _: Arguments) -> Output:
     yield f"mode: {policy['mode']}"
-    subjects = {ANYONE: "(everybody)", ANY_ACCOUNT: "(every account)"}
+    subjects = {ANYONE: "(anyone)", ANY_ACCOUNT: "(any account)"}
     if policy["rules"]:
         yield TextTable(
             policy["rules"],
@@ -105,7 +106,7 @@ def _show_rules(policy: Any, _: Arguments) -> Output:
 
 @operation("policy.list", scope="policy:read", show=_show_rules)
 async def list_rules(node: Node) -> PolicyRules:
-    """Show the mode of the rules, and all rules. The first one that fits decides."""
+    """Show the policy mode and the rules, in order of precedence."""
     return PolicyRules(
         node.auth.policy.mode, [project(PolicyRule, rule) for rule in node.auth.policy.rules()]
     )
@@ -113,7 +114,7 @@ async def list_rules(node: Node) -> PolicyRules:
 
 def _check_subject(arguments: Arguments) -> None:
     if arguments["scope"] and arguments["anyone"]:
-        raise ValueError("--scope and --anyone exclude each other; give one of them")
+        raise ValueError("--scope and --anyone are mutually exclusive")
 
 
 @operation("policy.allow", scope=ADMIN, resource="policy.add", check=_check_subject, show="{text}")
@@ -127,13 +128,15 @@ async def allow(
     priority: int = 0,
     timeout: float,
 ) -> RuleAdded:
-    """Add a rule that allows RESOURCE. Default: to every account.
+    """Add a rule that allows access to a resource.
+
+    By default, the rule applies to every authenticated account.
 
     Args:
-        scope: Only accounts with this scope.
-        anyone: Also without a token.
-        source: Only programs of this service. It may contain `*`.
-        priority: The highest one decides.
+        scope: Apply the rule only to accounts with this scope.
+        anyone: Apply the rule to unauthenticated callers too.
+        source: Apply the rule only to requests from this service, which may contain `*`.
+        priority: The rule's priority; the highest matching rule applies.
 
     Examples:
         microos policy allow 'orders.*' --source web --anyone
@@ -157,13 +160,15 @@ async def deny(
     priority: int = 0,
     timeout: float,
 ) -> RuleAdded:
-    """Add a rule that denies RESOURCE. Default: to everybody.
+    """Add a rule that denies access to a resource.
+
+    By default, the rule applies to all callers.
 
     Args:
-        scope: Only accounts with this scope.
-        anyone: Also without a token.
-        source: Only programs of this service. It may contain `*`.
-        priority: The highest one decides.
+        scope: Apply the rule only to accounts with this scope.
+        anyone: Apply the rule to unauthenticated callers too.
+        source: Apply the rule only to requests from this service, which may contain `*`.
+        priority: The rule's priority; the highest matching rule applies.
 
     Example:
         microos policy deny orders.delete --priority 10
@@ -178,20 +183,24 @@ async def deny(
     "policy.remove",
     scope=ADMIN,
     confirm="rule {number} will be removed",
-    show="rule {number} is removed",
+    show="rule {number} removed",
 )
 async def remove(node: Node, number: Annotated[int, Meta(ge=1)], *, timeout: float) -> RuleRemoved:
-    """Remove the rule with this NUMBER."""
+    """Remove a rule.
+
+    `microos policy list` shows each rule's NUMBER.
+    """
     await node.auth.policy.remove_rule(number, timeout=timeout)
     return RuleRemoved(number)
 
 
 @operation("policy.mode", scope=ADMIN, show="mode: {mode}")
 async def set_mode(node: Node, mode: Mode, *, timeout: float) -> PolicyMode:
-    """Switch the rules off, let them only report what they would refuse, or enforce them.
+    """Set the policy mode: off, permissive or enforce.
 
-    Before they are enforced, the command lists what they would have refused lately. It then needs
-    --yes. While they are enforced, commands need a token (`microos token issue`).
+    In permissive mode, requests that the policy would deny are reported but still allowed. Before
+    switching to enforce, the command lists those requests and, if there are any, asks for
+    confirmation. Once the policy is enforced, commands require a token (see `microos token issue`).
 
     Examples:
         microos policy mode permissive
@@ -202,7 +211,7 @@ async def set_mode(node: Node, mode: Mode, *, timeout: float) -> PolicyMode:
 
 
 def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
-    text = f"{'allowed' if verdict['allowed'] else 'refused'}: {verdict['why']}"
+    text = f"{'allowed' if verdict['allowed'] else 'denied'}: {verdict['why']}"
     is_call = "/" not in arguments["resource"] and not arguments["resource"].startswith(COMMAND)
     # The node doesn't know which scopes the endpoints of other nodes declare.
     if verdict["allowed"] and is_call and arguments["scope"] is None:
@@ -214,12 +223,12 @@ def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
 async def explain(
     node: Node, resource: str, *, account: str = "", source: Source = "", scope: str | None = None
 ) -> PolicyVerdict:
-    """Print whether the rules allow RESOURCE, and which one decides.
+    """Explain whether the policy allows a request, and why.
 
     Args:
-        account: Its name. Default: without a token.
-        source: The service of the program.
-        scope: The scope that the endpoint declares.
+        account: The account that makes the request. Default: an unauthenticated caller.
+        source: The service that the request comes from.
+        scope: The scope that the endpoint requires.
 
     Examples:
         microos policy explain orders.create --account ann --source web
@@ -238,9 +247,9 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 
 @operation("policy.denials", scope="policy:read", show=_show_denials)
 async def denials(node: Node, *, timeout: float) -> FoundDenials:
-    """List what all nodes have refused, and what they would refuse if the rules were enforced.
+    """List the requests that the policy denied or would deny.
 
-    The list begins when the nodes start. LAST is the time of the last refusal.
+    Each node counts its denials since it started. LAST is the time of the most recent one.
     """
 
     def is_still_denied(denial: Denial) -> bool:
@@ -260,13 +269,14 @@ async def denials(node: Node, *, timeout: float) -> FoundDenials:
     show=table("time actor node action target details", time=time_cell("time")),
 )
 async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -> list[AuditRecord]:
-    """List who has changed accounts, rules and config, and who has logged in, newest first.
+    """Show the audit log, newest first.
 
-    ACTOR is an account, or the service whose program did it.
+    The log records logins and changes to accounts, the policy and the config. ACTOR is the account
+    or service that was responsible.
 
     Args:
-        since: Only changes since this time: 10m ago, or 2026-12-31T18:00.
-        limit: Print at most this many.
+        since: Show only records since this time, such as 10m (ago) or 2026-12-31T18:00.
+        limit: The maximum number of records to show.
 
     Example:
         microos audit --since 24h

@@ -1,4 +1,4 @@
-"""Operations that show which nodes own the keys of the store, and remove a dead owner."""
+"""Operations that show how the KV store's data is placed, and force the removal of a dead node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.ring.ring import ReplicaOwner
 
-GROUPS["ring"] = "Show which nodes own the keys of the store, and give up a dead node."
+GROUPS["ring"] = "Inspect data placement and remove dead replica owners."
 
 
 class RingMemberStatus(Struct):
@@ -28,7 +28,7 @@ class RingMemberStatus(Struct):
 
 
 class FormerOwner(Struct):
-    """A node that still owns slots, but isn't a member of the newest epoch."""
+    """A node that still owns slots but isn't a member of the latest epoch."""
 
     name: str
     replicas: int
@@ -45,7 +45,7 @@ class RingStatus(Struct):
     members: list[RingMemberStatus]
     former: list[FormerOwner]
     slots: list[list[list[str]]] | UnsetType = UNSET
-    """For each slot its replica set, followed by the next one while its owners change."""
+    """Each slot's replica set, followed by its next replica set while the slot is being moved."""
 
 
 class OwnersRemoved(Struct):
@@ -69,16 +69,18 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
     "ring", scope="ring:read", http="GET /ring", local=True, command="ring show", show=_show_ring
 )
 async def show(node: Node, *, slots: bool = False) -> RingStatus:
-    """Show the ring as the node sees it: its epoch, its members and slots that change owners.
+    """Show the ring's epoch, members and replication state.
 
-    `under_replicated` counts the slots that may lack a copy on a living node. While it is 0, any
-    single node can be stopped without losing data. `joint` counts the slots that change owners.
+    `under_replicated` is the number of slots that may be missing a live replica. While it is 0, you
+    can stop any one node without losing data. `joint` is the number of slots that are moving to new
+    owners.
 
-    For each member, `first` counts the slots whose first owner it is and `copies` all slots that
-    it owns. `former` owners are being replaced. `gone` says why a former owner cannot come back.
+    PRIMARIES is the number of slots for which a member is the primary, and REPLICAS is the total
+    number that it holds. Former owners that are still being replaced appear in a separate table,
+    where REMOVAL_REASON says why an owner can't return.
 
     Args:
-        slots: Also list the owners of each of the 1024 slots.
+        slots: Also list the replica set of each of the 1024 slots.
 
     Example:
         microos ring show --json
@@ -131,13 +133,15 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     show="{member} removed from the ring (replica owners removed: {owners})",
 )
 async def force_remove(node: Node, member: MemberName, *, timeout: float) -> OwnersRemoved:
-    """Declare that the dead node DEAD (a name or an id) will never come back with its data.
+    """Remove a dead node from the ring and abandon its data.
 
-    Dead nodes are normally replaced automatically after `ring.replace_after`. This command is
-    needed only if so many nodes died together that some keys have no majority of owners left.
-    The ring then continues without the data that only those nodes had. A living node is refused.
+    MEMBER is the node's name or ID. A node that is still alive can't be removed.
+
+    Dead nodes are normally replaced automatically after `ring.replace_after`. You need this command
+    only if so many nodes have failed at the same time that some keys have lost a majority of their
+    replicas. The ring then continues without the data that only those nodes held.
 
     Example:
-        microos ring force-remove n3 --yes
+        microos ring force-remove n3
     """
     return OwnersRemoved(member, await node.kv.force_remove(member, timeout=timeout))

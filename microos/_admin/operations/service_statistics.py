@@ -43,7 +43,7 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
     """Return the services and the calls between them."""
     cluster = await ClusterView.with_traffic(caller, span)
     traffic, entries = cluster.traffic, []
-    # Edges add the callers that serve nothing, and the callees that have no instance.
+    # The edges contribute callers that aren't services, and callees that have no instances.
     ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
     for name in dict.fromkeys([*cluster.services, *ends]):
         instances = len(cluster.services.get(name, ()))
@@ -112,7 +112,7 @@ class EndpointTraffic(CallHistory):
     result: dict[str, Any]
     """The JSON schema of the result."""
     idempotent: bool | None = None
-    """Null, because nodes don't announce it."""
+    """Always null, because nodes don't advertise it."""
 
 
 class ServiceDetail(ServiceTraffic):
@@ -121,7 +121,7 @@ class ServiceDetail(ServiceTraffic):
     callers: list[CallEdge]
     dependencies: list[CallEdge]
     latency: dict[str, list[float]]
-    """Charts of `p50` and `p99` in milliseconds."""
+    """The chart points for `p50` and `p99`, in milliseconds."""
     annotations: list[ChartAnnotation]
     alerts: list[Alert]
 
@@ -134,7 +134,7 @@ async def describe(
     cluster = await ClusterView.with_traffic(caller, span)
     if name not in cluster.services:
         raise RejectedError(
-            f"service {name!r} has no instance; `microos services` lists those that have",
+            f"service {name!r} has no instances; `microos services` lists the running services",
             reason="unknown_endpoint",
         )
     traffic, instances, endpoints = cluster.traffic, [], []

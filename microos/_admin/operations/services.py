@@ -79,7 +79,9 @@ def _catalog(columns: str) -> Renderer:
     def show(rows: Any, _: Arguments) -> Output:
         yield TextTable(rows, columns)
         if any(row["stale"] for row in rows):
-            yield StderrNotice("the node has lost contact with most members; this may be outdated")
+            yield StderrNotice(
+                "warning: the node has lost contact with most members, so this may be stale"
+            )
 
     return show
 
@@ -138,7 +140,7 @@ async def changes(
     limit: Annotated[int, Meta(ge=1, le=limits.INSTANCE_CHANGES_MAX)] = 100,
     offset: Annotated[int, Meta(ge=0)] = 0,
 ) -> list[Change]:
-    """List the recent changes of instances, newest first."""
+    """List recent changes to service instances, newest first."""
     return list(node.discovery.history(service, after=after, limit=limit, offset=offset))
 
 
@@ -148,7 +150,9 @@ async def changes(
     show=lambda schemas, _: [msgspec.json.format(json_text(schemas))],
 )
 async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
-    """Print the arguments and the result of a function, as JSON schemas.
+    """Print the JSON schemas of an endpoint.
+
+    The output describes the endpoint's arguments and its result.
 
     Example:
         microos schema orders.place
@@ -157,7 +161,7 @@ async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
     schemas = node.discovery.schema(service, name)
     if schemas is None:
         raise RejectedError(
-            f"no instance describes {endpoint}; `microos services` lists all functions"
+            f"no schema found for {endpoint}; `microos services` lists all endpoints"
         )
     return schemas
 
@@ -171,9 +175,10 @@ def _show_health(report: Any, _: Arguments) -> Output:
 
 @operation("health", scope="service:read", show=_show_health)
 async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
-    """Show the health of all services, or of SERVICE, and the checks that do not pass.
+    """Show the health of services and their failing checks.
 
-    The numbers count the instances of a service by their health. --json lists all checks.
+    The table counts each service's instances by health. With SERVICE, only that service is shown.
+    With --json, the output includes the passing checks too.
 
     Examples:
         microos health
@@ -197,27 +202,27 @@ async def call(
     fallback: Literal["none", "any"] = "none",
     timeout: float,
 ) -> AsyncIterator[Json]:
-    """Call a function of a service and print its result as one line of JSON.
+    """Call an endpoint and print its result as JSON.
 
-    If the function yields a stream, each item is a line, until the stream ends or Ctrl-C. Then
-    --timeout does not apply.
+    Each ARGUMENT is JSON, so a string needs double quotes or --text. Put -- before arguments that
+    start with a minus sign. Bytes in the result are base64-encoded.
 
-    Each ARGUMENT is JSON, so a text needs double quotes. Put -- before arguments that begin with
-    a minus. The node chooses the instance. In the result, bytes are base64.
+    A streaming endpoint prints one line per item until the stream ends or you interrupt it, and
+    --timeout doesn't apply.
 
     Args:
-        idempotent: The call may safely run twice, so retry it even if it may have run.
-        on: Only call the instance on this node: its name or id.
-        version: Only call instances of this version.
-        labels: Only call instances with this label.
-        fallback: With `any`, call another instance if no selected one is usable.
+        idempotent: Declare the call idempotent, so that it is retried even if it may already have
+            run.
+        on: Call only the instance on the node with this name or ID.
+        version: Call only instances with this version.
+        labels: Call only instances with this label.
+        fallback: With `any`, call another instance if none of the selected ones is available.
 
     Examples:
         microos call stock.left '"book"'
-        microos call stock.left book --text
-        microos call payments.charge '"o-1"' '"4711"' 995 --idempotent --timeout 2
+        microos call stock.left book --text --on shop-2
+        microos call payments.charge '"o-1"' '"4711"' 995 --timeout 2s
         microos call orders.place '{"id": "o-1", "item": "book", "count": 1}'
-        microos call stock.left '"book"' --on shop-2
     """
     from microos.router._selection import select
     from microos.service._stream import Stream
@@ -234,7 +239,7 @@ async def call(
 
 @operation("routes", scope="route:read", command=None, show=table("service version share"))
 async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
-    """List the traffic splits of a service, or those of all services."""
+    """List the traffic splits of one service or of all services."""
     return [
         TrafficShare(name, version, f"{100 * share:g}%")
         for name, shares in sorted(node.routes.all().items())
@@ -247,7 +252,7 @@ async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
 async def split(
     node: Node, service: ServiceName, shares: dict[str, float], *, timeout: float
 ) -> Acknowledged:
-    """Send fractions of a service's calls to versions or labels. No shares end the split."""
+    """Split a service's traffic between versions or labels. Empty shares remove the split."""
     await node.routes.split(service, shares, timeout=timeout)
     return Acknowledged()
 
@@ -260,5 +265,5 @@ async def split(
     show=table("node version zone score reasons"),
 )
 async def explain(node: Node, endpoint: EndpointName) -> list[Ranked]:
-    """List the instances of an endpoint as the router ranks them, with its reasons."""
+    """List an endpoint's instances in the router's order of preference, with the reasons."""
     return list(node.router.explain(endpoint))

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from microos.trace._traces import FoundTraces
     from microos.trace._tree import SpanRow
 
-GROUPS["log"] = "Change what the programs of the cluster log."
+GROUPS["log"] = "Change log levels at runtime."
 
 Level = Literal["debug", "info", "warning", "error", "critical"]
 
@@ -40,7 +40,7 @@ Level = Literal["debug", "info", "warning", "error", "critical"]
 class LogLevelSet(Struct):
     logger: str
     level: str
-    """Empty if the logger has its own level again."""
+    """The new level, or an empty string if the override was removed."""
 
 
 class MetricDescription(Struct):
@@ -81,19 +81,23 @@ async def logs(
     limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
     timeout: float,
 ) -> FoundLines:
-    """Print the newest log lines of all nodes.
+    """Print or follow the logs of all nodes.
+
+    Each process keeps its most recent log lines in memory, and this command merges them by time.
 
     Args:
-        service: Only nodes with this service.
-        level: The lowest level.
-        text: Only lines that contain it.
-        trace: Only lines of this request.
-        limit: How many lines, the newest.
+        service: Show only the lines of nodes that run this service.
+        level: The minimum level to show.
+        text: Show only lines that contain this string.
+        trace: Show only the lines of this trace. A unique prefix of the ID is enough.
+        since: Show only lines since this time, such as 10m (ago) or 2026-12-31T18:00.
+        limit: The number of most recent lines to show.
 
     Examples:
-        microos logs --level warning
-        microos logs --service orders --follow
-        microos logs --trace 4bf92f3577b34da6a3ce929d0e0e4736
+        microos logs --level warning --since 10m
+        microos logs -f --service orders
+        microos logs --node shop-2
+        microos logs --trace 4bf92f35
     """
     if on:
         on = _member_name(node, on)
@@ -163,13 +167,15 @@ async def set_level(
     seconds: Annotated[float, Meta(gt=0.0), CliSyntax("--for")] | None = None,
     timeout: float,
 ) -> LogLevelSet:
-    """Set the LEVEL of a Python LOGGER, and of those below it, in all processes.
+    """Set the level of a Python logger in all processes.
+
+    The level also applies to the logger's descendants. The level `default` removes the override.
 
     Args:
-        seconds: Afterwards, the logger gets its own level back. Default: no end.
+        seconds: Remove the override after this long. Default: never.
 
     Examples:
-        microos log level shop.orders debug --for 300
+        microos log level shop.orders debug --for 5m
         microos log level shop.orders default
     """
     chosen = "" if level == "default" else level
@@ -179,7 +185,7 @@ async def set_level(
 
 @operation("metrics", scope="metrics:read", command=None, show=table("name kind labels help"))
 async def list_metrics(node: Node) -> list[MetricDescription]:
-    """List the metrics that this node has."""
+    """List the metrics that are registered on this node."""
     families = sorted(node.metrics.collect(), key=lambda family: family.name)
     return [project(MetricDescription, each, labels=each.label_names) for each in families]
 
@@ -208,7 +214,7 @@ async def sum_metric(
 
 @operation("history", scope="node:read", command=None, binary=True)
 async def history(node: Node, *, timeout: float) -> Reports:
-    """Return the newest traffic reports of all nodes."""
+    """Return the latest traffic report from every node."""
     return await node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
 
 
@@ -236,21 +242,21 @@ async def search_traces(
     limit: Annotated[int, Meta(ge=1, le=limits.TRACE_RESULTS_MAX)] = 10,
     timeout: float,
 ) -> FoundTraces:
-    """List the newest requests of the cluster.
+    """List recent traces, newest first.
 
-    Failed and slow requests are stored for an hour, up to `trace.rate` per second and node. All
-    others can be found while the nodes have them in memory.
+    Failed and slow traces are stored for an hour, at a rate of up to `trace.rate` per second per
+    node. Other traces are available only while their spans are still in memory.
 
     Args:
-        service: Only if this service took part.
-        text: Only if the name contains it.
-        failed: Only those with an error.
-        slower: Only those that took at least this long.
-        limit: Print at most this many.
+        service: Show only traces that involve this service.
+        text: Show only traces whose name contains this string.
+        failed: Show only traces with an error.
+        slower: Show only traces that took at least this long.
+        limit: The maximum number of traces to show.
 
     Examples:
         microos traces --failed
-        microos traces --service orders --slower 0.5
+        microos traces --service orders --slower 500ms
     """
     return await node.trace.search(
         service=service,
@@ -266,8 +272,8 @@ async def search_traces(
 
 def _show_trace(trace: Any, _: Arguments) -> Output:
     rows = trace["spans"]
-    # An error passes through all callers, so only its origin is shown.
-    passed_on = {row["span"].get("parent") for row in rows if row["span"].get("error")}
+    # An error propagates through all callers, so it is shown only where it originated.
+    propagated = {row["span"].get("parent") for row in rows if row["span"].get("error")}
     width = max((len(row["span"]["node"]) for row in rows), default=0)
     for row in rows:
         span, indent = row["span"], "  " * row["depth"]
@@ -277,7 +283,7 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
             f"{times}  {span['node']:<{width}}  {indent}{span['kind']} {span['name']}{fields}"
         )
         notes = [event[1] for event in span.get("events", ())]
-        if span.get("error") and span["id"] not in passed_on:
+        if span.get("error") and span["id"] not in propagated:
             notes.append(span["error"])
         for note in notes:
             yield escape_for_terminal(f"{'':>23}{'':<{width}}  {indent}  {note}")
@@ -293,12 +299,13 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
     show=_show_trace,
 )
 async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float) -> TraceTree:
-    """Show what happened for one request, on all nodes that took part in it.
+    """Show the spans of one trace, across all nodes.
 
-    The ID is in the output of `microos traces`, and in log lines.
+    You can find trace IDs in `microos traces`, in log lines and in the console. A unique prefix of
+    at least four digits is enough. The exit code is 1 if the trace isn't found.
 
     Example:
-        microos trace 4bf92f3577b34da6a3ce929d0e0e4736
+        microos trace 4bf92f35
     """
     from microos.trace._tree import span_tree
 
