@@ -88,6 +88,8 @@ coverage: $(READY) .venv/group-coverage
 lint: $(READY) .venv/group-test-all .venv/group-format .venv/group-types node_modules/ready
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
+	$(BIN)/codespell
+	$(BIN)/python docs/check_prose.py
 	$(NODE) node_modules/.bin/prettier --check $(WEB)
 	$(NODE) node_modules/.bin/eslint $(WEB)
 	$(BIN)/mypy
