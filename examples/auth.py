@@ -1,4 +1,4 @@
-"""Accounts: a service that asks for a token, and a caller that has one. Needs the `auth` extra."""
+"""Authentication: calling a protected endpoint with a token. Requires the `auth` extra."""
 
 import asyncio
 
@@ -16,11 +16,11 @@ async def take(item: str) -> str:
 
 
 async def main() -> None:
-    # The secret of the cluster is the same on all nodes. It protects the keys that sign tokens.
-    own = microos.Settings.load(secret=generate_secret())
+    # All nodes share the cluster secret, which encrypts the keys that sign tokens.
+    settings = microos.Settings.load(secret=generate_secret())
     async with (
-        microos.aio.open(stock, settings=own) as a,
-        microos.aio.open(seeds=[a.address], settings=own) as b,
+        microos.aio.open(stock, settings=settings) as a,
+        microos.aio.open(seeds=[a.address], settings=settings) as b,
     ):
         await b.wait_ready()
         secret = await a.auth.accounts.create("ann", scopes=["stock:write"])
@@ -29,7 +29,7 @@ async def main() -> None:
         except microos.UnauthorizedError as error:
             print("without a token:", error)
 
-        token = await b.auth.issue("ann", secret)  # Any node issues and checks tokens.
+        token = await b.auth.issue("ann", secret)  # Any node can issue and verify tokens.
         with acting_as(await b.auth.verify(token.access_token)):
             print("with a token:", await b.call(take, "book"))
 

@@ -2,9 +2,9 @@
 
     python examples/cluster.py [--nodes N] [--json] [--keep]
 
-The demo starts five nodes (`microos-node`) and three processes of `examples/shop.py`, which are
-nodes too. It uses each package once. Then it sends orders and writes to all nodes in turn. Each one
-is repeated until a node acknowledges it. Meanwhile the demo kills nodes with SIGKILL:
+The demo starts five `microos-node` daemons and three `examples/shop.py` processes, which are nodes
+too, and exercises each package once. It then sends orders and writes to the nodes in turn, retrying
+each until it is acknowledged, while it kills nodes with SIGKILL:
 
     orders   ──1──2──3──…──────────────────────────────▶
     store    ──1──2──3──…──────────────────────────────▶
@@ -15,17 +15,17 @@ is repeated until a node acknowledges it. Meanwhile the demo kills nodes with SI
                 killed      shop node
                             restarts
 
-At the end the demo checks that
+Finally, it checks that:
 
 - every order exists and no item was sold twice,
 - every node has every acknowledged write, exactly once,
 - no call failed on a running node.
 
-The exit status is 0 if all checks pass. Otherwise it is 1, and the last lines name the log to read.
-With `--keep` the cluster then runs on, with an order now and then, until Ctrl-C.
+The exit status is 0 if all checks pass. Otherwise it is 1, and the output says which log to read.
+With `--keep` the cluster keeps running, with an occasional order, until Ctrl-C.
 
-`demo/processes.py` runs the nodes, `demo/packages.py` uses each package, `demo/traffic.py` sends
-orders and writes, `demo/scenes.py` has the steps of the demo.
+`demo/processes.py` runs the nodes, `demo/packages.py` exercises each package, `demo/traffic.py`
+sends the orders and writes, and `demo/scenes.py` defines the steps.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from microos.errors import MicroosError
 
 def main() -> int:
     options = _options()
-    # SIGINT needs a handler as well: a shell starts background programs with SIGINT ignored.
+    # SIGINT needs a handler too, because shells start background jobs with it ignored.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="microos-demo-"))
@@ -88,10 +88,10 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Run a cluster and kill some of its nodes.")
     parser.add_argument("--nodes", type=int, default=5, help="number of nodes, 3 to 9 (default 5)")
     parser.add_argument("--json", action="store_true", help="print the table as JSON lines")
-    parser.add_argument("--keep", action="store_true", help="let the cluster run on until Ctrl-C")
+    parser.add_argument("--keep", action="store_true", help="keep the cluster running until Ctrl-C")
     options = parser.parse_args()
     if not 3 <= options.nodes <= 9:
-        parser.error(f"--nodes: expected 3 to 9, found {options.nodes}")
+        parser.error(f"--nodes: expected 3 to 9, got {options.nodes}")
     return options
 
 

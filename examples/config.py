@@ -1,4 +1,4 @@
-"""Configuration: typed values that all nodes share, with a watch, a history and a rollback."""
+"""Dynamic configuration: a typed value shared by all nodes, with a watch, history and rollback."""
 
 import asyncio
 from datetime import timedelta
@@ -10,17 +10,17 @@ import microos.aio
 
 class Limits(msgspec.Struct):
     per_minute: int = 600
-    pause: timedelta = timedelta(seconds=1)
+    retry_delay: timedelta = timedelta(seconds=1)
 
 
 async def main() -> None:
     async with microos.aio.open() as a, microos.aio.open(seeds=[a.address]) as b:
         await b.wait_ready()
         limits = b.config.value("orders.limits", Limits)
-        print("at first:", limits.current)
+        print("initially:", limits.current)
 
         async with limits.watch() as values:
-            await a.config.set("orders.limits", {"per_minute": 900, "pause": "1m30s"})
+            await a.config.set("orders.limits", {"per_minute": 900, "retry_delay": "1m30s"})
             async for value in values:
                 if value.per_minute == 900:
                     print("after a change on another node:", value)

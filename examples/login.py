@@ -1,12 +1,12 @@
-"""A web application whose users log in with an account of the cluster.
+"""A web application whose users log in with OAuth 2, using accounts stored in the cluster.
 
     pip install '.[auth,http]' authlib fastapi httpx itsdangerous
     python examples/login.py
 
 Open http://localhost:8000 and log in as `ann` with the password `correct horse`. The application
-gets a token of ann. Its calls carry the token, so the service knows the user.
+receives Ann's access token and attaches it to its calls, so the service can identify her.
 
-Authlib does the login, as with any other OAuth 2 server. The server is part of the node.
+Authlib runs the login flow as it would with any other OAuth 2 server; here, the server is the node.
 """
 
 from __future__ import annotations
@@ -37,11 +37,7 @@ async def take(item: str) -> str:
 
 
 def create(url: str) -> FastAPI:
-    """Return the application.
-
-    Args:
-        url: Its own, as browsers see it.
-    """
+    """Return the application, given its public URL."""
     secret, callback = token_hex(), f"{url}/callback"
 
     @asynccontextmanager
@@ -67,12 +63,12 @@ def create(url: str) -> FastAPI:
     )
 
     @app.get("/")
-    async def begin(request: Request) -> Response:
+    async def start_login(request: Request) -> Response:
         redirect: Response = await login.authorize_redirect(request, callback)
         return redirect
 
     @app.get("/callback")
-    async def end(request: Request) -> str:
+    async def finish_login(request: Request) -> str:
         token = await login.authorize_access_token(request)
         node = microos.current_node()
         with acting_as(await node.auth.verify(token["access_token"])):
@@ -82,7 +78,7 @@ def create(url: str) -> FastAPI:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Let users log in with accounts of the cluster.")
+    parser = argparse.ArgumentParser(description="Let users log in with their cluster accounts.")
     parser.add_argument("--port", type=int, default=8000)
     port = parser.parse_args().port
     uvicorn.run(create(f"http://localhost:{port}"), port=port)

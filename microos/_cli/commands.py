@@ -174,7 +174,9 @@ def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -
     if reveal:
         from microos.config._secrets import resolve, secret_reader  # Only this option needs them.
 
-        state["value"] = resolve(state["value"], [], secret_reader("open", target.keyring(), path))
+        state["value"] = resolve(
+            state["value"], [], secret_reader("decrypted", target.keyring(), path)
+        )
     if state["value"] is None and not _config_exists(target, path):
         if target.as_json:
             print_json(state)

@@ -610,7 +610,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
 
         machine, keyring = a.auth._machine, a._kernel.keyring
         assert keyring is not None
-        keys.extend(keyring.decrypt_value(key.sealed) for key in machine.keys.values())
+        keys.extend(keyring.decrypt_value(key.encrypted_key) for key in machine.keys.values())
         for member in cluster.machines:
             files = member.memory_disk.seen()
             assert any(name.endswith(".snap") for name in files)

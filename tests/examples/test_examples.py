@@ -45,7 +45,7 @@ def begin(name: str, *options: str, **environment: str) -> Iterator[subprocess.P
 
 PRINTED = {
     "auth": ["without a token: ", "with a token: ann took a book"],
-    "config": ["at first: Limits(per_minute=600", "per_minute=900", "version 3", "900 was right"],
+    "config": ["initially: Limits(per_minute=600", "per_minute=900", "version 3", "900 was right"],
     "db": ["o-1 Order(customer='ann', total_cents=500)", "conflicting update: "],
     "discovery": ["created 1.2 at 127.0.0.1:", "('left',)", "members: 2", "removed"],
     "event": ["o-1: attempt 1", "o-1: attempt 2", "sent: 995", "in the log: mail.sent 995"],
