@@ -331,7 +331,7 @@ def _run(
 
                     async def fail() -> None:
                         failures.append(await node.wait_failed())
-                        log_node_event(record("error", "node.failed", {"why": failures[0]}))
+                        log_node_event(record("error", "node.failed", {"reason": failures[0]}))
                         stopping.set()
 
                     async def leave() -> None:

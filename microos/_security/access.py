@@ -81,8 +81,8 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
 class Identity(msgspec.Struct, frozen=True):
     """An authenticated account, as established by a valid token.
 
-    `node.auth.verify` returns one, and a handler gets its caller's from `microos.auth.current_identity()`.
-    The `repr` leaves out the token, so identities are safe to log.
+    `node.auth.verify` returns one, and `microos.auth.current_identity()` gives a handler its
+    caller's. The `repr` leaves out the token, so identities are safe to log.
 
     Example:
         >>> identity = microos.auth.Identity("ann", frozenset({"orders:read"}))

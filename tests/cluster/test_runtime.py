@@ -7,7 +7,6 @@ import logging
 import pytest
 
 import microos
-from microos._cluster.diagnostics import NodeReady
 from microos.settings import Settings
 
 
@@ -37,4 +36,4 @@ async def test_without_an_observer_the_standard_library_logs(
     async with microos.open(settings=Settings.local()) as node:
         await node.wait_ready(30.0)
 
-    assert f"node.{NodeReady.__name__.lower()}" in caplog.messages
+    assert "node.ready" in caplog.messages

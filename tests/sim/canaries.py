@@ -269,10 +269,10 @@ CANARIES = (
         name="reports-what-was-handed-out-during-the-write",
         breaks="Batches that arrive during a write are reported durable with it (a race).",
         module="microos._cluster.consensus.driver",
-        text="for batch in batches:\n            self.inbox.deliver(Persisted(batch.token))",
+        text="for batch in batches:\n            self.inbox.deliver(BatchPersisted(batch.token))",
         replacement=(
             "for batch in (*batches, *self.storage.unwritten):\n"
-            "            self.inbox.deliver(Persisted(batch.token))"
+            "            self.inbox.deliver(BatchPersisted(batch.token))"
         ),
         scenario="restless",
         dies=("safety storage.entry_lost", "safety storage.vote_lost"),

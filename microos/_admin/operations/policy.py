@@ -74,7 +74,7 @@ class PolicyRules(PolicyMode):
 
 class PolicyVerdict(Struct):
     allowed: bool
-    why: str
+    reason: str
     rule: int | None
     """The number of the rule that applies, if any."""
 
@@ -211,7 +211,7 @@ async def set_mode(node: Node, mode: Mode, *, timeout: float) -> PolicyMode:
 
 
 def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
-    text = f"{'allowed' if verdict['allowed'] else 'denied'}: {verdict['why']}"
+    text = f"{'allowed' if verdict['allowed'] else 'denied'}: {verdict['reason']}"
     is_call = "/" not in arguments["resource"] and not arguments["resource"].startswith(COMMAND)
     # The node doesn't know which scopes the endpoints of other nodes declare.
     if verdict["allowed"] and is_call and arguments["scope"] is None:
@@ -240,7 +240,7 @@ async def explain(
 
 
 def _show_denials(report: Any, _: Arguments) -> Output:
-    columns = "count last resource account source enforced why"
+    columns = "count last resource account source enforced reason"
     yield TextTable(report["denials"], columns, last=time_cell("last"))
     yield from missing_notice(report["missing"])
 

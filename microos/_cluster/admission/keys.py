@@ -17,7 +17,7 @@ from microos._cluster.admission.credentials import MemberCredentials
 from microos._cluster.admission.registry import MemberRegistry
 from microos._cluster.local_node import LocalNode
 from microos._net.handshake import AdmissionResponse, Hello, RegisteredMember
-from microos._security.access import AccessDenied as Denial
+from microos._security.access import AccessDenied
 from microos._security.keyring import DecryptionError, Keyring, key_id
 
 SWITCH_AFTER = 0.5
@@ -111,7 +111,7 @@ class ClusterKeys:
         if not is_signed(member.key, announcement, proof):
             self._runtime.counters["admission.forged"] += 1
             reason = "another node forged an announcement in this node's name"
-            denial = Denial("cluster.announce", "", member.name, reason, True)
+            denial = AccessDenied("cluster.announce", "", member.name, reason, True)
             self._access_control.report_denial(denial)
             return False
         return True

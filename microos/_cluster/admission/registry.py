@@ -207,7 +207,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                 former = [m for m in self.members.values() if m.key == member.key]
                 if not former or any(m.revoked for m in former):
                     raise _denial("unregistered", f"node {member.node_id} is not a member")
-                self._add(msgspec.structs.replace(former[0], node=member.node_id), about)
+                self._add(msgspec.structs.replace(former[0], node_id=member.node_id), about)
             case RegisterMember():
                 self._join(command, now)
             case RotateTrafficKey():

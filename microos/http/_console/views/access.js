@@ -12,7 +12,7 @@ const MODES = {
   enforce: "The policy is enforced.",
 };
 
-function Decision({ error, allowed, why }) {
+function Decision({ error, allowed, reason }) {
   if (error)
     return html`
       <span class="soft">${error.message}</span>
@@ -21,7 +21,7 @@ function Decision({ error, allowed, why }) {
     <${StatusIcon} status=${allowed ? "ok" : "dead"} />
     <span>
       <b>${allowed ? "Allowed" : "Denied"}:</b>
-      ${" "}${why}
+      ${" "}${reason}
     </span>
   `;
 }
