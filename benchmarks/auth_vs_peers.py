@@ -40,7 +40,7 @@ import joserfc.jwt
 import trio
 
 import microos
-from microos._security.access import AccessPolicy, Identity, Rule, acting_as
+from microos._security.access import CompiledPolicy, Identity, Rule, acting_as
 from microos._security.keyring import Keyring, format_key
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import StoredAccount
@@ -96,7 +96,7 @@ def decisions() -> list[str]:
     endpoints = [f"service{n // 10}.endpoint{n % 10}" for n in range(950)]
     rules = [Rule(endpoint, True, chance.choice(scopes)) for endpoint in endpoints]
     rules += [Rule(f"service{n}.*", n % 5 > 0, "scope0", f"source{n % 10}") for n in range(50)]
-    policy = AccessPolicy(rules)
+    policy = CompiledPolicy(rules)
 
     with tempfile.TemporaryDirectory() as folder:
         model, lines = Path(folder, "model.conf"), Path(folder, "policy.csv")

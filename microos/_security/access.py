@@ -197,7 +197,7 @@ class AccessDenied(msgspec.Struct, frozen=True):
     enforced: bool
 
 
-class AccessPolicy:
+class CompiledPolicy:
     """A set of rules, compiled for fast evaluation. Immutable apart from its caches."""
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
@@ -433,7 +433,7 @@ class Authorizer:
         self.source = source
         self._observe = observe
         self._rules: tuple[Rule, ...] = ()
-        self.policy = AccessPolicy()
+        self.policy = CompiledPolicy()
         self.mode: Mode = "off"
         self.is_known = True
         """Whether this node has loaded the policy, which a new node does when it joins."""
@@ -463,7 +463,7 @@ class Authorizer:
         if rules == self._rules and mode == self.mode:
             return
         if rules != self._rules:
-            self._rules, self.policy = rules, AccessPolicy(rules)
+            self._rules, self.policy = rules, CompiledPolicy(rules)
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
         for callback in self.on_change:

@@ -13,9 +13,9 @@ from microos._security.access import (
     ANY_ACCOUNT,
     ANYONE,
     AccessDenied,
-    AccessPolicy,
     Actor,
     Authorizer,
+    CompiledPolicy,
     Identity,
     Mode,
     Rule,
@@ -220,7 +220,7 @@ ASKED = st.tuples(
 def test_decisions_equal_those_of_a_naive_model(
     rules: list[Rule], asked: list[tuple[str, str, set[str] | None]]
 ) -> None:
-    policy = AccessPolicy(rules)
+    policy = CompiledPolicy(rules)
     for resource, source, scopes in [*asked, *asked]:  # The second time from the cache.
         held = None if scopes is None else frozenset(scopes)
         found = policy.decide(resource, source, held)

@@ -89,7 +89,7 @@ REMOVE_AFTER = 600.0
 """Seconds of absence after which a node without a data directory needs a new token."""
 
 
-class MemberRevoked(msgspec.Struct, frozen=True):
+class RevocationApplied(msgspec.Struct, frozen=True):
     """A member's credentials were revoked."""
 
     _logged_as = ("warning", "revoked")
@@ -147,7 +147,7 @@ class Admission:
                 self._disconnect_revoked(member.node_id)
                 if member.node_id not in self._revoked:
                     self._revoked[member.node_id] = None
-                    self._runtime.observe("cluster", MemberRevoked(member.node_id, member.name))
+                    self._runtime.observe("cluster", RevocationApplied(member.node_id, member.name))
         self._must_save = True
         self._awake.set()
         if self.keys.secrets.version > version:

@@ -32,7 +32,7 @@ from microos._base.handle import call_depth
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.call_streams import CallStreams
-from microos._cluster.calls.handlers import HandlerRunner
+from microos._cluster.calls.handlers import HandlerSupervisor
 from microos._cluster.calls.incoming import Handler
 from microos._cluster.calls.outgoing import CallerStreams, FailIfPeerDead, Outcome, OutcomeWaiter
 from microos._cluster.calls.peer import CallPeer, DeferredResponder, InlineHandler, PendingCall
@@ -97,7 +97,7 @@ class CallDriver:
         self._inline: dict[str, InlineHandler] = {}
         self._streams = CallStreams(clock, self.post, self._pump)
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)
-        self.handlers = HandlerRunner(clock, self._streams, self._pump_soon, on_error, nobody)
+        self.handlers = HandlerSupervisor(clock, self._streams, self._pump_soon, on_error, nobody)
         self._gathered: dict[CallPeer, None] = {}
         """The peers to pump at the end of this event loop iteration."""
         self._has_gathered = trio.Event()

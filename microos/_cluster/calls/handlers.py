@@ -25,7 +25,7 @@ DRAINING = 1
 
 
 @dataclass(eq=False, repr=False)
-class HandlerRunner:
+class HandlerSupervisor:
     """Starts and tracks a node's handlers.
 
     Args:
