@@ -1,4 +1,4 @@
-"""Derives the alerts of the web console from a view of the cluster."""
+"""Derives the web console's alerts from a view of the cluster."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class AlertLink(Struct):
 
 
 class Alert(Struct):
-    """A current problem of the cluster."""
+    """An ongoing problem in the cluster."""
 
     id: str
     level: HealthLevel
     title: str
     text: str
     since: int
-    """Unix time in milliseconds."""
+    """The Unix time at which the problem started, in milliseconds."""
     links: list[AlertLink]
     history: list[float] = []
     """The error rate over the period, if the alert is about failing calls."""
@@ -37,27 +37,32 @@ class Alert(Struct):
 
 def alerts_of(view: ClusterView) -> list[Alert]:
     """Return the alerts about the leader, services and nodes, with errors first."""
-    alerts = [*_leader(view), *_failing_calls(view), *_instances(view), *_nodes(view)]
+    alerts = [
+        *_leader_alerts(view),
+        *_error_rate_alerts(view),
+        *_instance_alerts(view),
+        *_node_alerts(view),
+    ]
     return sorted(alerts, key=lambda alert: alert.level != "error")
 
 
-def _leader(view: ClusterView) -> Iterator[Alert]:
+def _leader_alerts(view: ClusterView) -> Iterator[Alert]:
     if not view.statistics.leader:
-        text = f"Config and locks cannot be changed. {view.statistics.reason}".strip()
+        text = f"Config changes and locks are unavailable. {view.statistics.reason}".strip()
         links = [AlertLink("Nodes", "#/nodes")]
         yield Alert("leader", "error", "The cluster has no leader", text, view.now, links)
 
 
-def _failing_calls(view: ClusterView) -> Iterator[Alert]:
+def _error_rate_alerts(view: ClusterView) -> Iterator[Alert]:
     failing = view.traffic.failing.items()
     for name, calls in sorted(failing, key=lambda item: -item[1].errors / item[1].count):
         history = view.traffic.services[name].error_rates()
         healthy = (age for age, rate in enumerate(reversed(history)) if rate < MAX_ERROR_RATE)
         since = view.now - 1000 * next(healthy, len(history)) * view.period // len(history)
-        share = f"{calls.errors} of its last {calls.count}"
+        title = f"{calls.errors} of the last {calls.count} calls to {name} failed"
         if calls.count >= MIN_CALLS:
-            share = f"{calls.errors / calls.count:.0%} of its"
-        title, text = f"{name} fails {share} calls", "The failed traces show the cause."
+            title = f"{calls.errors / calls.count:.0%} of calls to {name} are failing"
+        text = "Check the failed traces for the cause."
         links = [
             AlertLink("Failed traces", f"#/traces?errors=1&service={name}"),
             AlertLink("Service", f"#/services/{name}"),
@@ -65,11 +70,11 @@ def _failing_calls(view: ClusterView) -> Iterator[Alert]:
         yield Alert(f"calls {name}", severity(calls), title, text, since, links, history)
 
 
-def _instances(view: ClusterView) -> Iterator[Alert]:
+def _instance_alerts(view: ClusterView) -> Iterator[Alert]:
     for name, instances in view.services.items():
         health = health_of(instances)
         if health != "ok":
-            problem = "no usable instance" if health == "error" else "instances with problems"
+            problem = "no available instances" if health == "error" else "unhealthy instances"
             text = ", ".join(
                 f"{each.name} is {each.health if each.state == 'alive' else each.state}"
                 for each in instances
@@ -79,7 +84,7 @@ def _instances(view: ClusterView) -> Iterator[Alert]:
             yield Alert(f"service {name}", health, title, f"{text}.", view.now, links)
 
 
-def _nodes(view: ClusterView) -> Iterator[Alert]:
+def _node_alerts(view: ClusterView) -> Iterator[Alert]:
     for member in view.members:
         name, state = member.name, view.states[member.name]
         if state != "alive":
@@ -88,6 +93,6 @@ def _nodes(view: ClusterView) -> Iterator[Alert]:
                 for service, instances in view.services.items()
                 if {instance.name for instance in instances} == {name}
             )
-            text = f"It runs the only instance of {only}." if only else "It does not respond."
+            text = f"It runs the only instance of {only}." if only else "It is not responding."
             links = [AlertLink("Node", f"#/nodes/{name}")]
             yield Alert(name, "warn", f"{name} is {state}", text, view.since(member), links)

@@ -1,14 +1,14 @@
-"""A client for control connections. It uses a blocking socket and does not need trio.
+"""A blocking client for the control socket, which doesn't depend on trio.
 
-    with Client("127.0.0.1:7946", cluster="local", timeout=5.0) as client:
+    with ControlClient("127.0.0.1:7946", cluster="local", timeout=5.0) as client:
         members = client.call("members")
         with client.stream("config.watch", path="orders") as states:
             for state in states: ...
 
-A client sends one request at a time. Every wait has a deadline. While a stream runs, the node
-sends heartbeats, and the client gives up if none arrives. An error that the node raises
-is raised here as well. With a secret the connection uses TLS, and the node must prove that it
-knows the secret.
+The client sends one request at a time, and every wait has a deadline. During a stream the node
+sends heartbeats, and the client gives up if they stop. Errors raised on the node are re-raised
+here. Given a secret, the client connects over TLS and requires the node to prove that it has the
+same secret.
 """
 
 from __future__ import annotations
@@ -63,11 +63,11 @@ if TYPE_CHECKING:
     from microos._admin.tls_socket import TlsSocket
 
 TIMEOUT_GRACE = 1.0
-"""Extra time that the client waits, so that the more precise error of the node arrives [s]."""
+"""Extra seconds to wait past the timeout, so that the node's more specific error can arrive."""
 
 
 class ControlClient(AbstractContextManager["ControlClient"]):
-    """One connection to one node. A context manager."""
+    """A control connection to one node, usable as a context manager."""
 
     def __init__(
         self,
@@ -78,22 +78,22 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         secret: str | None = None,
         token: str = "",
     ) -> None:
-        """Connect.
+        """Connect to a node.
 
         Args:
-            address: HOST:PORT of any node, or the path of its Unix socket or data directory.
-                Empty: a node of this user on this machine, else the one at `DEFAULT_NODE`.
-            cluster: Label of the cluster.
-            timeout: Longest wait for the connection and for each answer [s].
-            secret: The cluster secret. None: do not encrypt. Then a node that has a secret serves
-                only its own user, through its Unix socket.
-            token: Of the account for which the requests are made.
+            address: The HOST:PORT of any node, or the path of its Unix socket or data directory. If
+                empty, use one of this user's local nodes, falling back to `DEFAULT_NODE`.
+            cluster: The cluster label.
+            timeout: Seconds to wait for the connection and for each response.
+            secret: The cluster secret, or None for an unencrypted connection. A node that has a
+                secret accepts those only from its own user, through its Unix socket.
+            token: The access token that authenticates the requests.
 
         Raises:
-            RejectedError: The address has another form.
-            SettingsError: The secret is not valid.
-            UnauthorizedError: The node has another secret.
-            UnavailableError: No node answers at the address.
+            RejectedError: If the address is malformed.
+            SettingsError: If the secret is malformed.
+            UnauthorizedError: If the node has a different secret.
+            UnavailableError: If no node is reachable at the address.
         """
         self.address = address or DEFAULT_NODE
         self.timeout = timeout
@@ -117,7 +117,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         self.close()
 
     def close(self) -> None:
-        """Close the connection. The node releases the locks held through it."""
+        """Close the connection, which releases any locks held through it."""
         self._socket.close()
 
     def call(self, operation: str, /, **arguments: Any) -> Any:
@@ -152,14 +152,14 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             self._socket.sendall(data)
         except OSError as error:
             # The node may have sent a reason before it closed the connection.
-            raise self._pending_error() or self._closed(error) from error
+            raise self._pending_error() or self._closed_error(error) from error
 
     def _response(self, operation: str, request: int, deadline: float) -> ResponseFrame:
-        """Return the next response to a request, or raise the error that the node has sent.
+        """Return the next response to a request, or raise the error that the node sent.
 
         Raises:
-            UnavailableError: If none arrives before the deadline, or the connection is closed.
-            UncertainError: In place of that, if the operation may have changed something.
+            UnavailableError: If nothing arrives before the deadline, or the connection is closed.
+            UncertainError: In the same cases, if the operation may have changed something.
         """
         while True:
             try:
@@ -167,7 +167,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             except UnavailableError as error:
                 if operation in operations() and operations()[operation].is_mutation:
                     raise UncertainError(
-                        f"{error}; the change may have happened, so check before repeating it",
+                        f"{error}; the change may have been applied, so check before retrying",
                         reason=error.reason,
                     ) from error
                 raise
@@ -181,24 +181,24 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             left = deadline - time.monotonic()
             if left <= 0:
                 raise UnavailableError(
-                    f"the node at {self.address} did not answer within {self.timeout:g} s; "
-                    "try another with --node or wait longer with --timeout"
+                    f"the node at {self.address} did not respond within {self.timeout:g} s; try "
+                    "another node with --node, or increase --timeout"
                 )
-            # The operating system refuses very long timeouts.
+            # The operating system rejects very long timeouts.
             self._socket.settimeout(min(left, 3600.0))
             try:
                 data = self._socket.recv(64 * limits.KIB)
             except TimeoutError:
                 continue
             except OSError as error:
-                raise self._closed(error) from error
+                raise self._closed_error(error) from error
             if not data:
-                raise self._closed(None)
-            self._take(data)
+                raise self._closed_error(None)
+            self._feed(data)
         return self._replies.popleft()
 
-    def _take(self, data: bytes) -> None:
-        """Decode frames. A node that refuses the connection sends a preface first."""
+    def _feed(self, data: bytes) -> None:
+        """Decode received bytes. A node that rejects the connection sends a preface first."""
         if self._head is not None:
             self._head += data
             if len(self._head) < wire.PREFACE_SIZE:
@@ -219,23 +219,23 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             return error
         return frame_to_error(reply) if isinstance(reply, FailureFrame) else None
 
-    def _closed(self, error: OSError | None) -> UnavailableError:
-        why = f": {error.strerror or error}" if error else ""
+    def _closed_error(self, error: OSError | None) -> UnavailableError:
+        detail = f": {error.strerror or error}" if error else ""
         return UnavailableError(
-            f"the node at {self.address} closed the connection{why}; try again or another node"
+            f"the node at {self.address} closed the connection{detail}; retry, or try another node"
         )
 
 
 class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
-    """The values of a running request: a context manager and an iterator."""
+    """An iterator over the items of a streaming operation, usable as a context manager."""
 
     def __init__(self, client: ControlClient, operation: str, request: int) -> None:
         self._client = client
         self._operation = operation
         self._request = request
-        self._over = False
-        self.silence_max = HEARTBEAT_TIMEOUT
-        """Time without any message after which the node is given up [s]."""
+        self._finished = False
+        self.heartbeat_timeout = HEARTBEAT_TIMEOUT
+        """Seconds without any message after which the node is considered unreachable."""
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         try:
@@ -245,27 +245,27 @@ class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
                 raise
 
     def __next__(self) -> Any:
-        """Return the next value.
+        """Return the next item.
 
         Raises:
-            UnavailableError: The connection was closed, or nothing arrived for `silence_max`.
+            UnavailableError: If the connection is closed or the heartbeats stop.
             MicroosError: The error that ended the stream, such as `LeaseLostError`.
         """
-        while not self._over:
-            deadline = time.monotonic() + self.silence_max
+        while not self._finished:
+            deadline = time.monotonic() + self.heartbeat_timeout
             try:
                 response = self._client._response(self._operation, self._request, deadline)
             except MicroosError:
-                self._over = True
+                self._finished = True
                 raise
-            self._over = not response.metadata
+            self._finished = not response.metadata
             if response.body:
                 return decode_value(response.body)
         raise StopIteration
 
     def cancel(self) -> None:
-        """Ask the node to end the stream. Iteration then stops. Callable from any thread."""
-        if not self._over:
+        """Ask the node to end the stream, which then stops the iteration. This is thread-safe."""
+        if not self._finished:
             self._client._send(pack_message(CancelFrame(self._request, CancelReason.CALLER)))
 
     def close(self) -> None:
@@ -280,9 +280,9 @@ class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
 
 
 def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:
-    """Return a socket connected to the node, through its Unix socket if possible.
+    """Return a socket connected to the node, preferring its Unix socket.
 
-    With a secret, HOST:PORT always uses TCP, so that the secret is checked.
+    Given a secret, HOST:PORT always connects over TCP, so that the secret is verified.
     """
     if "/" in address:
         path = Path(address)
@@ -297,14 +297,14 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
     except ValueError as error:
         raise RejectedError(f"--node: {error}") from error
     if has_secret:
-        # Before the connection, because the node waits only briefly for the handshake.
+        # Import this before connecting, because the node's handshake timeout is short.
         import_module("microos._admin.tls_socket")
     try:
         return socket.create_connection((parsed.host, parsed.port), timeout)
     except OSError as error:
         raise UnavailableError(
-            f"no node answers at {address}: {error.strerror or error}; "
-            "start one with microos-node, or pass the address of another with --node HOST:PORT"
+            f"cannot connect to a node at {address}: {error.strerror or error}; start one with "
+            "microos-node, or choose another with --node HOST:PORT"
         ) from error
 
 
@@ -317,14 +317,14 @@ def _connect_locally(path: Path, timeout: float) -> socket.socket:
     except OSError as error:
         connected.close()
         raise UnavailableError(
-            f"no node answers at {path}: {error.strerror or error}; only the user who runs the "
-            "node can use its socket, and others need --node HOST:PORT"
+            f"cannot connect to a node at {path}: {error.strerror or error}; only the user who "
+            "runs the node can use its socket, so other users need --node HOST:PORT"
         ) from error
 
 
 def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) -> TlsSocket:
-    """Return the socket with TLS, after verifying that the node knows the secret."""
-    # Imported here because OpenSSL takes long to import and only a secret needs it.
+    """Wrap a socket in TLS, verifying that the node has the cluster secret."""
+    # Imported here because OpenSSL is slow to import and is only needed with a secret.
     from microos._admin.tls_socket import TlsSocket
     from microos._security.keyring import DecryptionError
 
@@ -332,29 +332,29 @@ def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) ->
         return TlsSocket(plain, cluster=cluster, secret=secret)
     except DecryptionError as error:
         raise UnauthorizedError(
-            f"the node at {address} does not belong to cluster {cluster!r} or has another secret; "
-            "pass its label with --cluster LABEL, or its secret with --secret-file FILE",
+            f"the node at {address} does not belong to cluster {cluster!r} or has a different "
+            "secret; pass its label with --cluster LABEL, or its secret with --secret-file FILE",
             reason="unauthenticated",
         ) from error
     except OSError as error:
         raise UnavailableError(
             f"the node at {address} closed the connection during the TLS handshake "
-            f"({error.strerror or error}); try again, and if it has no secret, pass none here"
+            f"({error.strerror or error}); retry, or omit the secret if the node doesn't have one"
         ) from error
     except ValueError as error:
         raise SettingsError([f"secret: {error}"]) from error
 
 
 def _rejection_error(address: str, body: bytes) -> MicroosError:
-    """Return the error for a refused connection: `[kind, reason]` on the link channel."""
+    """Return the error for a rejected connection, given the node's `[kind, reason]` frame."""
     try:
         _, reason = msgspec.msgpack.decode(body, type=tuple[int, str])
     except msgspec.MsgspecError:
         reason = "unreadable"
     if reason == "cluster":
         return RejectedError(
-            f"the node at {address} belongs to a cluster with another label; "
-            "pass its label with --cluster LABEL",
+            f"the node at {address} belongs to a cluster with a different label; pass its label "
+            "with --cluster LABEL",
             reason="cluster",
         )
     if reason == "plain":
@@ -365,5 +365,5 @@ def _rejection_error(address: str, body: bytes) -> MicroosError:
             reason="unauthenticated",
         )
     return UnavailableError(
-        f"the node at {address} refused the connection ({reason}); try again or another node"
+        f"the node at {address} rejected the connection ({reason}); retry, or try another node"
     )

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from microos.metrics._traffic import CallSeries, CallStatistics, Report, Reports
 
 Period = Literal[300, 900, 3600, 21600, 86400]
-"""The number of seconds that statistics and charts cover."""
+"""The length, in seconds, of the time window that statistics and charts cover."""
 
 HealthLevel = Literal["ok", "warn", "error"]
 
 MAX_AGE = 1.0
-"""Seconds for which requests share the reports of the other nodes."""
+"""Seconds for which the other nodes' reports are cached and shared between requests."""
 
 MIN_CALLS, MAX_ERROR_RATE = 20, 0.01
 """A service is failing if its recent error rate reaches `MAX_ERROR_RATE`. With fewer than
@@ -43,7 +43,9 @@ class CallRates(Struct):
 
 
 class CallEdge(CallRates):
-    """The calls between two services. A caller that isn't one service has the name of its node."""
+    """The calls from one service to another. A caller is named after its node unless it runs
+    exactly one service.
+    """
 
     source: str = field(name="from")
     to: str
@@ -87,7 +89,7 @@ class TrafficSummary:
         self.edges = [CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.by(edge).items()]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
         self.failing: dict[str, CallStatistics] = {}
-        """The most recent calls of each service that is failing now."""
+        """The most recent calls to each service that is currently failing."""
         for name, series in self.services.items():
             recent = CallStatistics()
             for point in series.points[-2:]:
@@ -98,7 +100,7 @@ class TrafficSummary:
             _ = series.total  # Cache it here, so that the node's thread doesn't compute it.
 
     def of_service(self, name: str) -> CallSeries:
-        """Return the calls of a service, as its callers have measured them."""
+        """Return the calls to a service, as measured by its callers."""
         return self.services.get(name, self.idle)
 
 
@@ -137,7 +139,7 @@ class ClusterView:
 
     traffic: TrafficSummary
     last_reports: Mapping[str, Report]
-    """The last report of each member, even if it doesn't respond now."""
+    """The last report from each member, including those that are now unresponsive."""
 
     def __init__(self, node: Node, period: int = 900) -> None:
         self.node = node
@@ -154,7 +156,7 @@ class ClusterView:
 
     @classmethod
     async def with_traffic(cls, caller: AdminCaller, period: int) -> ClusterView:
-        """Return a view with `traffic`, and tell the caller which nodes didn't report."""
+        """Return a view with `traffic`, and record the unresponsive nodes in `caller.missing`."""
         view = cls(caller.node, period)
         cache = _caches.get(view.node) or _caches.setdefault(view.node, _TrafficCache())
         view.traffic = await cache.get(view, caller)

@@ -1,4 +1,4 @@
-"""The control connections of one node. Every node answers the command line."""
+"""Accepts control connections, through which the command line can reach any node."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class ControlConnections:
-    """All control connections of one node.
+    """The control connections of one node.
 
     Args:
-        access: Decides who may run which admin operation.
+        access: Authorizes admin operations.
     """
 
     def __init__(self, node: Node, clock: Clock, access: Authorizer) -> None:
@@ -27,20 +27,20 @@ class ControlConnections:
         self._clock = clock
         self._access = access
         self._clients = 0
-        self._refused = 0
+        self._rejected = 0
 
     async def serve(self, stream: network.ByteStream) -> None:
-        """Serve one connection until either side closes it. Its preface has been read.
+        """Serve a connection whose preface has already been read, until either side closes it.
 
         Raises:
-            trio.BrokenResourceError: The connection broke.
+            trio.BrokenResourceError: If the connection breaks.
         """
         # Most nodes never get a connection, so they shouldn't pay for importing the registry.
         from microos._admin.server import ControlConnection
 
         connection = ControlConnection(stream, self._node, self._clock, self._access)
         if self._clients >= limits.CONTROL_CLIENTS:
-            self._refused += 1
+            self._rejected += 1
             await connection.reject(
                 OverloadedError(
                     f"node {self._node.name!r} already has {limits.CONTROL_CLIENTS} control "
@@ -55,6 +55,6 @@ class ControlConnections:
             self._clients -= 1
 
     def queues(self) -> tuple[QueueStatistics, ...]:
-        """Return the number of connections and its bound."""
+        """Return the number of open connections, their limit and the number rejected."""
         bound = limits.CONTROL_CLIENTS
-        return (QueueStatistics("control.clients", self._clients, bound, "reject", self._refused),)
+        return (QueueStatistics("control.clients", self._clients, bound, "reject", self._rejected),)

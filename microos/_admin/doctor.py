@@ -1,8 +1,8 @@
-"""Finds problems and risks in the whole cluster, for `microos doctor`.
+"""Diagnoses problems and risks across the cluster, for `microos doctor`.
 
-    members, ring, figures of all nodes ─▶ Picture ─▶ rules ─▶ findings, most urgent first
+    members, ring, node statistics ─▶ ClusterSnapshot ─▶ rules ─▶ findings, most urgent first
 
-Each rule is a pure function of the picture. The rules are listed in the order of their urgency.
+Each rule is a pure function of the snapshot. `RULES` lists them in order of urgency.
 """
 
 from __future__ import annotations
@@ -36,29 +36,30 @@ if TYPE_CHECKING:
     from microos._node.node import Node
 
 LAG_THRESHOLD = 1000
-"""A group of subscribers with more events to handle is too slow."""
+"""The lag, in events, above which a consumer group is reported as falling behind."""
 
 OPEN_FILES_THRESHOLD = 0.8
-"""More open files, as a share of the limit, are a risk."""
+"""The fraction of the file descriptor limit above which a node is reported."""
 
 LISTED_NAMES_MAX = 5
-"""Names in a list. The others are counted."""
+"""The number of names that a finding lists before it summarizes the rest as a count."""
 
 MEMORY_THRESHOLD = 0.9
-"""A store that uses more of its memory is nearly full."""
+"""The fraction of its memory limit or quota above which the KV store is nearly full."""
 
 RECENT_WINDOW = 600.0
-"""How long logged problems and restarts of services are reported [s]."""
+"""Seconds for which logged problems and service restarts are reported."""
 
 DATA_LOSS_WINDOW = 24 * 3600.0
 """Seconds for which a loss of in-memory data is reported."""
 
 RESTART_THRESHOLD = 5
-"""A service that has started so often in this time, and twice as often as it has instances,
-restarts again and again."""
+"""A service is in a crash loop if it has started at least this many times within `RECENT_WINDOW`,
+and more than twice per instance.
+"""
 
 REPORTED_EVENTS = ("links.files_exhausted", "node.loop_blocked", "node.threads_stuck")
-"""Log lines about problems that the figures of the nodes do not show."""
+"""Log events that indicate problems which don't show up in a node's statistics."""
 
 CLOCK_SKEW_MAX = 0.5
 """Seconds by which the wall clock of a node may differ from the others without a warning."""
@@ -67,88 +68,88 @@ Level = Literal["critical", "warning"]
 
 
 class DoctorFinding(msgspec.Struct, frozen=True):
-    """Something that needs an operator."""
+    """A problem that needs an operator's attention."""
 
     level: Level
-    """`critical`: something does not work, or one more failure can stop changes or lose data."""
+    """`critical` if something is broken, or if one more failure could block writes or lose data."""
     problem: str
     advice: str
-    """The remedy. It nearly always contains a command."""
+    """The remedy, which medianly includes a command to run."""
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True):
-    """One member."""
+    """The state of one member."""
 
     name: str
     address: str
     state: Literal["alive", "suspect", "dead"]
     advert: RingAdvert
-    """Its announcement: zone, data directory, whether it can write."""
+    """The zone and storage state that the member advertises."""
     owns_keys: bool = False
-    """Whether keys of the store wait for it: it owns them, and is not declared gone."""
+    """Whether it is a replica owner that hasn't been decommissioned."""
     usage: Usage | None = None
-    """None: it did not answer."""
+    """Its resource usage, or None if it didn't respond."""
     ahead: float = 0.0
-    """How far its wall clock is ahead of that of the asked node, at least [s]."""
+    """A lower bound, in seconds, on how far its wall clock is ahead of the local one."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
-    """The cluster as one node sees it."""
+    """The state of the cluster, as seen by the node that runs the diagnosis."""
 
     own: NodeStatistics
-    """Of the asked node."""
+    """The local node's statistics."""
     nodes: tuple[NodeSnapshot, ...]
-    lacking: int = 0
-    """Slots of the store that may lack a copy."""
+    under_replicated: int = 0
+    """The number of slots that may be under-replicated."""
     is_paused: bool = False
-    """Whether too many owners of keys have died at once, so that none is replaced."""
+    """Whether replacement is paused because too many replica owners failed at the same time."""
     services: tuple[ServiceHealth, ...] = ()
     groups: tuple[GroupInfo, ...] = ()
-    events_fault: str = ""
-    """Why the groups are unknown."""
+    events_error: str = ""
+    """The error that prevented reading the consumer groups, if any."""
     has_tokens: bool = False
-    """Whether machines join with tokens."""
+    """Whether machines need a join token."""
     memory: float = 0.0
-    """The share of its memory that the store of the asked node uses."""
+    """The fraction of its memory limit that the local KV store uses."""
     logged: tuple[Line, ...] = ()
-    """The newest line of each node about each of `REPORTED_EVENTS`."""
+    """Each node's most recent log line for each of `REPORTED_EVENTS`."""
     starts: dict[str, int] = {}
-    """How often instances of a service have started lately."""
+    """The number of instances of each service that started within `RECENT_WINDOW`."""
     durable: DurableUsage = DurableUsage()
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
 
     @property
-    def start(self) -> str:
-        """The command that starts another node of the cluster."""
+    def join_command(self) -> str:
+        """The command that adds a node to this cluster."""
         if self.has_tokens:
             return (
-                "`microos-node --join-token TOKEN --data-dir DIR`, with a new token of "
+                "`microos-node --join-token TOKEN --data-dir DIR`, with a new token from "
                 "`microos cluster token`"
             )
         return f"`microos-node --join {self.own.address} --data-dir DIR`"
 
 
 async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnapshot:
-    """Ask all nodes for their figures.
+    """Collect the state of all nodes.
 
     Args:
-        timeout: Nodes that answer later count as silent [s].
+        timeout: Seconds after which a node counts as unresponsive.
     """
     began = clock.wall()
     usages = {usage.node: usage for usage in (await node.monitor.statistics(timeout=timeout)).nodes}
     ended = clock.wall()
-    lacking, is_paused, fault, memory = 0, False, "", 0.0
+    under_replicated, is_paused, last_error, memory = 0, False, "", 0.0
     owners: set[NodeId] = set()
     groups: tuple[GroupInfo, ...] = ()
     try:
         ring, store = node.kv._ring(), node.kv.statistics()
-        lacking, memory = store.under_replicated, store.bytes_kept / store.bytes_max
+        under_replicated, memory = store.under_replicated, store.bytes_kept / store.bytes_max
         is_paused = bool(ring.paused)
         owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
         groups = tuple(await node.event.groups())
     except MicroosError as error:
-        fault = str(error)
+        last_error = str(error)
     durable, loss = DurableUsage(), node.kv.last_loss()
     if node.statistics().leader:
         with suppress(MicroosError):  # Other rules report why no majority responds.
@@ -157,7 +158,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     for member in listed_members(node.members()):
         if member.state is not MemberState.LEFT:
             usage = usages.get(member.name)
-            # The node has read its clock between these two times.
+            # The remote node read its clock at some point between `began` and `ended`.
             ahead = usage.time - min(max(usage.time, began), ended) if usage and usage.time else 0.0
             nodes.append(
                 NodeSnapshot(
@@ -175,18 +176,18 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     logged = {(line.node, line.text): line for line in lines if line.time > since}
     changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
     starts = Counter(change.service for change in changes if change.kind == "created")
-    # After a recovery, a node knows lost owners only by their ids.
+    # After a recovery, lost replica owners are known only by their IDs.
     unknown = owners - {member.node_id for member in node.members()}
     lost = RingAdvert(participate=True, durable=True)
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unknown)]
     return ClusterSnapshot(
         node.statistics(),
         tuple(nodes),
-        lacking,
+        under_replicated,
         is_paused,
         node.monitor.services(),
         groups,
-        fault,
+        last_error,
         bool(node.auth.cluster.machines()),
         memory,
         tuple(line for (_, event), line in logged.items() if event in REPORTED_EVENTS),
@@ -197,7 +198,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
 
 
 def diagnose(snapshot: ClusterSnapshot) -> list[DoctorFinding]:
-    """Return what needs an operator, most urgent first."""
+    """Return the problems in a snapshot, most urgent first."""
     found = [finding for rule in RULES for finding in rule(snapshot)]
     return sorted(found, key=lambda finding: finding.level != "critical")
 
@@ -208,33 +209,36 @@ _warning = partial(DoctorFinding, "warning")
 
 def _check_leader(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     own = snapshot.own
-    living = {node.name: node for node in snapshot.nodes if node.state != "dead"}
-    down = [name for name in own.voters if name not in living]
-    voters = [living[name] for name in own.voters if name in living]
+    alive = {node.name: node for node in snapshot.nodes if node.state != "dead"}
+    down = [name for name in own.voters if name not in alive]
+    voters = [alive[name] for name in own.voters if name in alive]
     remedies = [f"start {_format_names(down)}"] if down else []
     remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
     advice = " and ".join(remedies) or "start the voters that are down"
     if not own.leader:
         yield _critical(
-            f"{own.name} knows no leader, so it cannot change config, locks and events: "
+            f"{own.name} has no leader, so config changes, locks and events are unavailable: "
             f"{own.reason}",
-            f"{advice}; if more than half of the voters are lost for good, run "
-            "`microos-node recover --data-dir DIR` on the others"
-            if any(node.advert.has_log for node in living.values())
-            else f"{advice}; if all nodes with a copy of the log are lost for good, run `microos "
-            "backup --stale FILE` before you stop another node, because only running nodes have "
-            "the config",
+            f"{advice}; if a majority of the voters is permanently lost, run `microos-node "
+            "recover --data-dir DIR` on a surviving node"
+            if any(node.advert.has_log for node in alive.values())
+            else (
+                f"{advice}; if every replica of the Raft log is permanently lost, run `microos "
+                "backup --stale FILE` before you stop any other node, because the config now "
+                "exists only on the running nodes"
+            ),
         )
     elif len(own.voters) > 2 and not own.voters_may_fail:
         yield _critical(
-            f"one more failure among the voters {_format_names(own.voters)} stops config, locks and events"
+            f"one more failure among the voters {_format_names(own.voters)} would stop config "
+            "changes, locks and events"
             + (f", because {_format_names(down)} cannot be reached" if down else ""),
-            f"{advice}, and stop no other one",
+            f"{advice}, and don't stop any other voter",
         )
 
 
 def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
-    """A dead node that has been replaced needs no operator."""
+    """Report the dead nodes that haven't been replaced yet."""
     group = {*snapshot.own.voters, *snapshot.own.learners}
     has_observers = any(
         not node.advert.has_log and node.state == "alive" for node in snapshot.nodes
@@ -242,35 +246,38 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.nodes:
         if node.state == "dead" and node.owns_keys:
             yield _critical(
-                f"{node.name} is dead and has copies of keys",
-                f"start it again; if it is lost, run `microos ring force-remove {node.name} --yes`",
+                f"{node.name} is dead and still owns replicas",
+                f"restart it or, if it is lost, run `microos ring force-remove {node.name}`",
             )
         elif node.state == "dead" and node.name in group:
             yield _critical(
-                f"{node.name} is dead and belongs to the Raft group",
-                "start it again, or wait until an observer takes its place (`raft.dead_after`)"
+                f"{node.name} is dead and is still in the Raft group",
+                "restart it, or wait for an observer to replace it (`raft.dead_after`)"
                 if has_observers
-                else f"start it again, or start a new node that takes its place: {snapshot.start}",
+                else f"restart it, or start a new node to replace it: {snapshot.join_command}",
             )
 
 
 def _check_replication(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     if snapshot.is_paused:
         yield _critical(
-            "too many owners of keys have died at once, so none of them is replaced",
-            "start the dead nodes again, or run `microos ring force-remove NAME --yes` for each lost one",
+            "automatic replacement is paused, because too many replica owners failed at the same "
+            "time",
+            "restart the dead nodes, or run `microos ring force-remove NAME` for each one that "
+            "is lost",
         )
-    elif snapshot.lacking:
+    elif snapshot.under_replicated:
         yield _critical(
-            f"{snapshot.lacking} of {SLOTS} slots of the store may lack a copy",
-            "stop no other node until `microos ring show` shows 0 `under_replicated`",
+            f"{snapshot.under_replicated} of {SLOTS} slots in the KV store may be under-replicated",
+            "don't stop any other node until `microos ring show` reports 0 `under_replicated`",
         )
 
 
 def _check_memory(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     if snapshot.memory > MEMORY_THRESHOLD:
         yield _warning(
-            f"the store is nearly full: {snapshot.own.name} uses {snapshot.memory:.0%} of its memory",
+            f"the KV store is nearly full: {snapshot.own.name} is at {snapshot.memory:.0%} of its "
+            "memory limit",
             "delete keys, raise `kv.memory` on all nodes, or start more nodes",
         )
 
@@ -290,7 +297,7 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         yield _warning(
             f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all replicas of "
             f"{snapshot.loss.slots} of the {SLOTS} slots had stopped",
-            "write the missing keys again; keep data that must survive in a bucket with "
+            "rewrite the missing keys; to prevent this, keep important data in a bucket with "
             "`durable=True`, and restart nodes one at a time, waiting until each is ready",
         )
 
@@ -299,13 +306,13 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.nodes:
         if node.state != "dead" and node.usage is None:
             yield _critical(
-                f"{node.name} does not answer",
+                f"{node.name} is not responding",
                 f"run `microos status --node {node.address}`; if that fails, restart the node",
             )
         # Without a leader, all nodes give the same reason.
         elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
             yield _critical(
-                f"{node.name} cannot serve: {node.usage.reason}",
+                f"{node.name} is not ready: {node.usage.reason}",
                 f"run `microos status --node {node.address}`",
             )
 
@@ -314,18 +321,19 @@ def _check_disks(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.nodes:
         free, needed = _disk_usage(node)
         if node.state != "dead" and not node.advert.writable:
-            why = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
-            yield _critical(f"{node.name} cannot write to its disk{why}", _disk_remedy(node))
+            detail = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
+            yield _critical(f"{node.name} cannot write to its disk{detail}", _disk_remedy(node))
         elif free < 2 * needed:
             yield DoctorFinding(
                 "critical" if free < needed else "warning",
-                f"the disk of {node.name} is nearly full: {free / limits.MIB:.0f} MiB are free",
-                f"{_disk_remedy(node)}, or keep fewer events: `microos event retention --size 500MB`",
+                f"the disk on {node.name} is nearly full: {free / limits.MIB:.0f} MiB free",
+                f"{_disk_remedy(node)}, or retain fewer events: `microos event retention --size "
+                "500MB`",
             )
 
 
 def _disk_usage(node: NodeSnapshot) -> tuple[float, float]:
-    """Return the free space on the disk of a node, and how much the cluster needs [bytes]."""
+    """Return the free bytes on a node's disk, and the number of bytes that should stay free."""
     if node.usage is None:
         return 0.0, 0.0
     return node.usage.disk_free, min(DISK_RESERVE, node.usage.disk_size * DISK_RESERVE_FRACTION)
@@ -335,35 +343,36 @@ def _disk_remedy(node: NodeSnapshot) -> str:
     free, needed = _disk_usage(node)
     if node.advert.writable or free <= needed:
         return f"free disk space on {node.name}"
-    return f"repair the disk of {node.name} and restart the node"
+    return f"repair the disk on {node.name} and restart the node"
 
 
 def _check_services(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for service in snapshot.services:
         if service.critical:
             yield _critical(
-                f"the service {service.service} is critical on {_pluralize(service.critical, 'node')}",
+                f"service {service.service} is critical on {_pluralize(service.critical, 'node')}",
                 f"run `microos health {service.service}`",
             )
 
 
 def _check_restarts(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
-    present = {
+    running = {
         each.service: each.passing + each.warning + each.critical for each in snapshot.services
     }
     for service, count in snapshot.starts.items():
-        if count >= RESTART_THRESHOLD and count > 2 * present.get(service, 0):
+        if count >= RESTART_THRESHOLD and count > 2 * running.get(service, 0):
             yield _warning(
                 f"{service} has started {count} times in the last {RECENT_WINDOW / 60:.0f} minutes",
-                f"see why its processes end; `microos services {service} --history` names them",
+                f"find out why its processes exit; `microos services {service} --history` lists "
+                "them",
             )
 
 
 def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for line in snapshot.logged:
         yield _warning(
-            f"{line.node} has logged: {LogRecord(line.level, line.text, line.fields)}",
-            "run `microos logs --level warning` for more",
+            f"{line.node} logged: {LogRecord(line.level, line.text, line.fields)}",
+            "run `microos logs --level warning` for details",
         )
 
 
@@ -371,30 +380,32 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
     if snapshot.own.leader and len(snapshot.own.voters) < 3:
         yield _warning(
-            f"one failure can stop config and locks: only {_format_names(snapshot.own.voters)} can vote",
-            f"start nodes until there are three: {snapshot.start}",
+            "a single failure would stop config changes and locks: only "
+            f"{_format_names(snapshot.own.voters)} can vote",
+            f"start nodes until there are three voters: {snapshot.join_command}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
         # Durable buckets get here through a restore, or when the nodes with a directory leave.
         buckets = "durable buckets, " if snapshot.durable.keys else ""
         yield DoctorFinding(
             "critical" if buckets and snapshot.durable.requires_data_dir else "warning",
-            f"these voters have no data directory: {_format_names(names)}; {buckets}config, locks and "
-            "events are lost if most voters stop",
-            f"start nodes with a data directory, which take over the votes: {snapshot.start}",
+            f"these voters have no data directory: {_format_names(names)}; {buckets}config, locks "
+            "and events will be lost if a majority of the voters stops",
+            "start nodes with a data directory, which will replace them as voters: "
+            f"{snapshot.join_command}",
         )
     zones = [node.advert.zone for node in voters]
     regions = [region_of(zone) for zone in zones if "/" in zone]
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
-        regions = []  # The cluster is not meant to survive the loss of its only region.
+        regions = []  # A single-region cluster isn't expected to survive losing it.
     for kind, places in (("region", regions), ("zone", zones)):
         for place, count in Counter(filter(None, places)).most_common(1):
             if len(voters) > 2 and 2 * count > len(voters):
                 yield _warning(
-                    f"{kind} {place} has {count} of {len(voters)} voters, so its failure stops "
-                    "config, locks and events",
+                    f"{kind} {place} has {count} of {len(voters)} voters, so losing it would stop "
+                    "config changes, locks and events",
                     f"start nodes in at least three {kind}s; one small node in the third is "
-                    f"enough: `MICROOS_RING__ZONE=OTHER {snapshot.start[1:]}",
+                    f"enough: `MICROOS_RING__ZONE=OTHER {snapshot.join_command[1:]}",
                 )
                 return  # Nodes in other regions are in other zones, too.
 
@@ -403,20 +414,20 @@ def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.own.other_clusters:
         yield _warning(
             f"{node} has the same label and secret, but belongs to another cluster",
-            "keep one of the clusters: stop the nodes of the other one, empty their data "
+            "choose one cluster to keep; stop the other cluster's nodes, empty their data "
             f"directories, and start them with `microos-node --join {snapshot.own.address}`",
         )
 
 
 def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     clocks = {node.name: node.ahead for node in snapshot.nodes if node.usage}
-    usual = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0  # The median.
+    median = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0
     for name, ahead in clocks.items():
-        if abs(ahead - usual) > CLOCK_SKEW_MAX:
-            direction = "ahead of" if ahead > usual else "behind"
+        if abs(ahead - median) > CLOCK_SKEW_MAX:
+            direction = "ahead of" if ahead > median else "behind"
             yield _warning(
-                f"the clock of {name} is {abs(ahead - usual):.1f} s {direction} the others",
-                f"synchronize it: run `timedatectl set-ntp true` on the machine of {name}",
+                f"the clock on {name} is {abs(ahead - median):.1f} s {direction} the others",
+                f"enable NTP: run `timedatectl set-ntp true` on the machine that runs {name}",
             )
 
 
@@ -430,29 +441,30 @@ def _check_links(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     }
     for one, other in sorted(pairs):
         yield _warning(
-            f"the connection between {one} and {other} fails, but others reach both",
-            f"check the firewall between {addresses[one]} and {addresses.get(other, other)}, for "
-            "TCP and UDP",
+            f"{one} and {other} can't reach each other, although other nodes can reach both",
+            f"check that the firewall allows TCP and UDP between {addresses[one]} and "
+            f"{addresses.get(other, other)}",
         )
 
 
 def _check_versions(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     own = snapshot.own
     versions = {node.usage.version for node in snapshot.nodes if node.usage}
-    # The version of a node that has not been heard is unknown. `_check_dead_nodes` reports it.
-    heard = {node.name for node in snapshot.nodes if node.state != "dead"}
-    held_by = [name for name in own.version_held_by if name in heard]
-    # A replaced node shares its successor's name, and its version may be unknown, but it can't
-    # hold back a cluster that is already at the latest level.
+    # A dead node's version may be unknown, and `_check_dead_nodes` already reports the node.
+    reachable = {node.name for node in snapshot.nodes if node.state != "dead"}
+    held_by = [name for name in own.version_held_by if name in reachable]
+    # A replaced node shares its successor's name, and its version may be unknown, but it can't hold
+    # back a cluster that is already at the latest cluster version.
     if held_by and own.cluster_version < CLUSTER_VERSION:
         yield _warning(
-            f"new features are refused, because {_format_names(held_by)} run an older version of microos",
-            "upgrade these nodes, one after the other",
+            "new features are disabled, because an older version of microos is running on "
+            f"{_format_names(held_by)}",
+            "upgrade those nodes, one at a time",
         )
     elif len(versions) > 1:
         yield _warning(
             f"nodes run different versions of microos: {_format_names(sorted(versions))}",
-            "upgrade all nodes to the newest one, one after the other",
+            "upgrade all nodes to the latest version, one at a time",
         )
 
 
@@ -460,63 +472,62 @@ def _check_open_files(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.nodes:
         if node.usage and node.usage.open_files > OPEN_FILES_THRESHOLD * node.usage.files_max > 0:
             yield _warning(
-                f"{node.name} has opened {node.usage.open_files} of at most {node.usage.files_max} "
-                "files",
+                f"{node.name} has {node.usage.open_files} open files, close to its limit of "
+                f"{node.usage.files_max}",
                 "restart it with a higher limit: `ulimit -n 65536`, or `LimitNOFILE` in systemd",
             )
 
 
 def _check_consumer_groups(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
-    if snapshot.events_fault and snapshot.own.ready:
+    if snapshot.events_error and snapshot.own.ready:
         yield _warning(
-            f"durable events cannot be read: {snapshot.events_fault}",
-            "check the server in the setting `event.backend`",
+            f"durable events cannot be read: {snapshot.events_error}",
+            "check the server that the `event.backend` setting points to",
         )
     for group in snapshot.groups:
         if group.lag and not group.consumers:
             yield _warning(
-                f"the group {group.name} has no members, and {_pluralize(group.lag, 'event')} wait",
+                f"consumer group {group.name} has no consumers and a lag of "
+                f"{_pluralize(group.lag, 'event')}",
                 f"start its service, or run `microos event delete-group {group.name}`",
             )
         elif group.lag > LAG_THRESHOLD:
             yield _warning(
-                f"the group {group.name} is {group.lag} events behind",
+                f"consumer group {group.name} has a lag of {group.lag} events",
                 "start more instances of its service",
             )
         if group.failing:
             yield _warning(
-                f"the group {group.name} fails to handle {_pluralize(group.failing, 'event')}",
-                "run `microos logs --level warning` for the reason",
+                f"consumer group {group.name} is failing to handle "
+                f"{_pluralize(group.failing, 'event')}",
+                "run `microos logs --level warning` to see the errors",
             )
 
 
 RULES: tuple[Callable[[ClusterSnapshot], Iterator[DoctorFinding]], ...] = (
-    *(
-        _check_leader,
-        _check_dead_nodes,
-        _check_replication,
-        _check_unresponsive,
-        _check_disks,
-        _check_memory,
-        _check_services,
-        _check_restarts,
-    ),
-    *(_check_data_loss, _check_durable_quota),
-    *(
-        _check_voters,
-        _check_other_clusters,
-        _check_clocks,
-        _check_links,
-        _check_versions,
-        _check_open_files,
-        _check_logged_events,
-        _check_consumer_groups,
-    ),
+    _check_leader,
+    _check_dead_nodes,
+    _check_replication,
+    _check_unresponsive,
+    _check_disks,
+    _check_memory,
+    _check_services,
+    _check_restarts,
+    _check_data_loss,
+    _check_durable_quota,
+    _check_voters,
+    _check_other_clusters,
+    _check_clocks,
+    _check_links,
+    _check_versions,
+    _check_open_files,
+    _check_logged_events,
+    _check_consumer_groups,
 )
 
 
 def _format_names(names: Iterable[str]) -> str:
-    """Return names as a text, the first ones if there are many."""
+    """Join names with commas, summarizing a long list."""
     found = list(names)
     more = [f"{len(found) - LISTED_NAMES_MAX} others"] if len(found) > LISTED_NAMES_MAX else []
     return ", ".join([*found[:LISTED_NAMES_MAX], *more])

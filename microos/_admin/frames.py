@@ -1,22 +1,23 @@
-"""The frames of the control socket, which are those of RPC (`rpc/messages.py`).
+"""Framing for the control socket, which reuses the RPC frames (`rpc/messages.py`).
 
     client                                       node
       preface (flag CONTROL) ───────────────────▶
       Call(1, "members") ───────────────────────▶
-                        ◀────────────────────────  Answer(1, result), or Failure(1)
+                        ◀────────────────────────  Response(1, result), or Failure(1)
       Call(2, "config.watch") ──────────────────▶
-                        ◀────────────────────────  Answer(2, item, MORE), Answer(2, MORE), ...
+                        ◀────────────────────────  Response(2, item, MORE), Response(2, MORE), ...
       Cancel(2) ────────────────────────────────▶
-                        ◀────────────────────────  Answer(2)
+                        ◀────────────────────────  Response(2)
 
-They travel on the channel CONTROL, which links between nodes reject, and endpoints are looked up in
-the registry rather than among a node's handlers. Admin operations therefore can't be reached by
-ordinary calls. The body of a call is a map of its arguments.
+The frames travel on the CONTROL channel, which links between nodes reject, and endpoints are looked
+up in the registry rather than among a node's handlers. Ordinary calls therefore can't reach admin
+operations. The body of a call is a map of its arguments.
 
-Streams differ from those of RPC, because the client is a blocking socket that can't request items
-while it does something else. Each item is an `ResponseFrame` with the metadata `MORE`, and such an
-`ResponseFrame` without a body is a heartbeat. Every call ends with exactly one `FailureFrame` or one `ResponseFrame`
-without that metadata, even after a `CancelFrame`, so that the client knows when its lock is released.
+Streams work differently than in RPC, because a blocking client can't request items while it is busy
+with something else. Each item is a `ResponseFrame` with the metadata `MORE`, and the same frame
+without a body is a heartbeat. Every call ends with exactly one `FailureFrame`, or one
+`ResponseFrame` without that metadata. This holds even after a `CancelFrame`, so that the client can
+tell when its lock has been released.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ HEARTBEAT_INTERVAL = 1.0
 """Seconds between the heartbeats of a stream."""
 
 HEARTBEAT_TIMEOUT = 5.0
-"""Seconds without any frame after which the client gives up a stream."""
+"""Seconds without any frame after which the client abandons a stream."""
 
 CONNECTION_ID = (1 << 63) - 1
-"""The id of a `FailureFrame` that concerns the whole connection, which the node then closes."""
+"""The call ID of a `FailureFrame` that applies to the whole connection, which is then closed."""
 
 MORE = {"more": ""}
 
@@ -67,12 +68,12 @@ def encode_body(value: Any, what: str) -> bytes:
         body = encode_in_order(value)
     except ENCODE_ERRORS as error:
         raise RejectedError(
-            f"the {what} cannot be encoded as MessagePack ({error}); "
-            "use numbers of at most 64 bits and text in UTF-8"
+            f"the {what} cannot be encoded as MessagePack ({error}); integers must fit in 64 bits "
+            "and strings must be valid UTF-8"
         ) from error
     if len(body) > limits.CONTROL_BODY_MAX:
         raise LimitError(
-            f"the {what} has {len(body)} bytes, and at most {limits.CONTROL_BODY_MAX} are allowed; "
+            f"the {what} is {len(body)} bytes long, over the limit of {limits.CONTROL_BODY_MAX}; "
             "transfer less at a time, or use the Python API"
         )
     return body
@@ -123,5 +124,5 @@ class MessageAssembler:
             case frame:
                 raise RemoteProtocolError(
                     f"expected the next part of a message of at most {limits.CONTROL_BODY_MAX} "
-                    f"bytes, found a frame of type {type(frame).__name__}"
+                    f"bytes, got a frame of type {type(frame).__name__}"
                 )

@@ -1,7 +1,6 @@
-"""The service `microos`, which every node has: ask any node about itself.
+"""The built-in `microos` service, through which you can query any node about itself.
 
 statistics = microos.remote("microos.statistics", returns=dict[str, Any])
-
 await node.call(statistics, node="shop-2")
 """
 
@@ -22,24 +21,24 @@ class NodeService(Service):
 
 
 def node_service(node: "Node") -> Service:
-    """Return the service of a node."""
-    # Its endpoints are internal, because their schemas would make the record of every node longer
-    # than `limits.BRIEF_MAX`. All nodes would then have to ask each other for their records.
+    """Return the built-in service for a node."""
+    # The endpoints are internal because their schemas would push every node's service record over
+    # `limits.BRIEF_MAX`, and all nodes would then have to fetch each other's records.
     service = NodeService("microos")
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def health() -> str:
-        """Return why the node is not ready; empty if it is."""
+        """Return the reason why the node isn't ready, or an empty string if it is."""
         return node.statistics().reason
 
     @service.rpc(idempotent=True, internal=True)
     async def statistics() -> NodeStatistics:
-        """Return the state of the node, its counters and its queues."""
+        """Return the node's state, counters and queue statistics."""
         return node.statistics()
 
     @service.rpc(idempotent=True, internal=True)
     async def describe() -> dict[str, dict[str, Any]]:
-        """Return the JSON schemas of all listed endpoints that the node knows, by service."""
+        """Return the JSON schemas of all listed endpoints in this node's catalog, by service."""
         discovery = node.discovery
         return {
             name: {

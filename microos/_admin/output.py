@@ -91,9 +91,9 @@ def value_only(result: Any, _: Mapping[str, Any]) -> Output:
 
 
 def missing_notice(nodes: Iterable[str]) -> Iterator[StderrNotice]:
-    """Name the nodes that didn't respond, if there are any."""
+    """Yield a warning that names the nodes that didn't respond, if there are any."""
     if nodes:
-        yield StderrNotice(f"no answer from {', '.join(nodes)}")
+        yield StderrNotice(f"no response from {', '.join(nodes)}")
 
 
 def json_text(value: Any) -> str:
@@ -116,7 +116,7 @@ def project(result: type[Result], source: object, **given: Any) -> Result:
 
 
 def to_jsonable(value: Any) -> Any:
-    """Return a value as JSON can represent it: keys, bytes (base64) and times become strings."""
+    """Convert a value to JSON types. Keys, bytes (as base64) and times become strings."""
     try:
         return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
     except TypeError:  # A key is None, a boolean or a tuple, or there is a MessagePack extension.

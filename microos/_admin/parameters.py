@@ -30,26 +30,26 @@ class CliSyntax:
     """The name of the option, if it differs from that of the parameter."""
     metavar: str = ""
     parse: Callable[[str], Any] | None = None
-    """Converts one word, or raises ValueError. For a dict it returns a key and a value."""
+    """Converts one word, or raises ValueError. For a dict, it returns a key and a value."""
     complete: str = ""
     """The function of `_cli/completion.py` that suggests values."""
     prompt: str = ""
     """Read the value from the terminal or standard input, because other users can see arguments."""
     hidden: bool = False
-    """Leave the parameter out of the command."""
+    """Omit the parameter from the command."""
 
 
 def parse_label(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not name or not equals:
-        raise ValueError(f"expected NAME=VALUE, found {text!r}")
+        raise ValueError(f"expected NAME=VALUE, got {text!r}")
     return name, value
 
 
 def parse_endpoint(text: str) -> str:
     service, _, function = text.rpartition(".")
     if not service or not function:
-        raise ValueError(f"expected SERVICE.FUNCTION, found {text!r}")
+        raise ValueError(f"expected SERVICE.FUNCTION, got {text!r}")
     return text
 
 
@@ -88,7 +88,7 @@ Ttl = Annotated[float, Meta(gt=0.0, le=WAIT_MAX)]
 UnixTime = Annotated[float, CliSyntax(metavar="TIME", parse=parse_time)]
 Version = Annotated[int, Meta(ge=0, le=(1 << 63) - 1), CliSyntax(metavar="VERSION")]
 AuditLimit = Annotated[int, Meta(ge=1, le=1000)]
-"""The reasons of this many audit records still fit into one response."""
+"""Bounded so that the audit records, including their reasons, fit into one response."""
 ServiceName = Annotated[
     str,
     Meta(max_length=limits.SERVICE_NAME_LENGTH),
@@ -102,4 +102,4 @@ EndpointName = Annotated[
 MemberName = Annotated[
     str, Meta(min_length=1, max_length=limits.NAME_LENGTH), CliSyntax(complete="members"), NODE_ID
 ]
-"""The name or id of a node."""
+"""A node's name, its ID, or a unique prefix of its ID."""

@@ -9,12 +9,13 @@
 
 The signature is the schema. Positional parameters become arguments of the command, keyword-only
 parameters become options, and the docstring becomes its help, with `Args:` describing the options.
+The docstring's first paragraph is the summary in command lists, so it must fit on one line there.
 An async generator declares a stream. The first parameter receives the node, and the parameters
 `timeout` (in seconds) and `caller` are injected rather than sent by the client.
 
 The command line imports every module of `operations/`, so these modules must not import trio. They
-import the types of a node's features under `if TYPE_CHECKING:`, and `AdminOperation.result` runs those
-imports when a schema needs them. The types of parameters must be imported normally.
+import the types of a node's features under `if TYPE_CHECKING:`, and `AdminOperation.result` runs
+those imports when a schema needs them. Parameter types must be imported normally.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ INJECTED = ("timeout", "caller")
 REQUIRED = inspect.Parameter.empty
 
 GROUPS: dict[str, str] = {}
-"""The help of each command group, by name."""
+"""The help text of each command group, by name."""
 
 _operations: dict[str, AdminOperation] = {}
 
@@ -67,7 +68,7 @@ class OperationParameter(NamedTuple):
     name: str
     type: Any
     default: Any
-    """`REQUIRED` if there is none."""
+    """The default value, or `REQUIRED` if there is none."""
     is_positional: bool
     help: str
 
@@ -93,9 +94,9 @@ class AdminOperation:
     not_found: AbsenceCheck | None = None
     """Makes the command exit with an error if the item that it looks up doesn't exist."""
     check: Callable[[Arguments], None] | None = None
-    """Raises ValueError if arguments contradict each other. The command runs it, too."""
+    """Raises ValueError if the arguments contradict each other. The command runs it too."""
     resource: str = ""
-    """The name under which policy rules know the operation. Defaults to `name`."""
+    """The operation's resource name in policy rules. Defaults to `name`."""
     scope_for: Callable[[Arguments], str] | None = None
     """Returns the scope for the unvalidated arguments of one request, if it depends on them."""
     anonymous: bool = False
@@ -207,7 +208,7 @@ class AdminOperation:
                 return await (_forward(running, caller) if self.is_stream else running)
         except MicroosError:
             raise
-        except ImportError as error:  # The node lacks an extra, which the message names.
+        except ImportError as error:  # The node is missing an extra, which the message names.
             raise RejectedError(f"node {caller.node.name!r}: {error}") from error
         except (msgspec.ValidationError, TypeError, OverflowError, RecursionError) as error:
             raise RejectedError(f"{self.name}: {error}") from error
@@ -244,9 +245,11 @@ class AdminCaller:
     upload: bytearray = field(default_factory=bytearray)
     """Data that earlier requests on the same connection have uploaded."""
     on_cancel: trio.Event | None = None
-    """An event that the operation wants to be set in place of being cancelled by the client."""
+    """If the operation provides this event, a client's cancellation sets it instead of cancelling
+    the operation.
+    """
     after_response: Callable[[], None] | None = None
-    """A function that the operation wants to be called once its response has been sent."""
+    """A callback that the operation can provide, to be run once its response has been sent."""
     sends_json: bool = False
     """Whether the transport encodes results as JSON rather than MessagePack."""
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -257,15 +260,15 @@ class AdminCaller:
     """Set by a transport that needs `confirm_start`."""
 
     async def confirm_start(self) -> None:
-        """Tell the client that a stream misses nothing from now on, even if it has no item yet."""
+        """Notify the client that the stream is established and won't miss any later item."""
         if self.started is not None:
             await self.started()
 
     async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Identity | None:
-        """Return the account that the token names, or raise UnauthorizedError."""
+        """Return the account that the token identifies, or raise UnauthorizedError."""
         access = self.access
         scope = "" if operation.anonymous else operation.required_scope(arguments)
-        # A node that has missed newer rules would otherwise let anyone change them.
+        # A node with a stale policy could otherwise let anyone change it.
         if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
             await access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
         identity, fault = await access.identify(self.token)

@@ -47,13 +47,13 @@ if TYPE_CHECKING:
     from microos._node.node import Node
 
 REQUESTS_MAX = 32
-"""The limit of concurrent requests per connection. Further requests are rejected."""
+"""The maximum number of concurrent requests per connection. Further requests are rejected."""
 
 IDLE_TIMEOUT = 60.0
 """Seconds after which a connection without running requests is closed."""
 
 WRITE_TIMEOUT = 10.0
-"""Seconds after which a connection whose client doesn't read is closed."""
+"""Seconds after which a connection is closed if its client isn't reading."""
 
 
 @dataclass
@@ -63,7 +63,7 @@ class _RunningRequest:
     caller: AdminCaller
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     denial: UnauthorizedError | None = None
-    """Why the account may no longer run this stream."""
+    """The error to send if the account has lost the right to run this stream."""
 
     def cancel(self) -> None:
         if self.caller.on_cancel is None:
@@ -130,21 +130,21 @@ class ControlConnection:
                 else:
                     nursery.start_soon(self._serve, id, self._running[id])
             case _:
-                raise RemoteProtocolError(f"expected a request, found {type(message).__name__}")
+                raise RemoteProtocolError(f"expected a request, got {type(message).__name__}")
 
     def _admit(self, call: CallFrame) -> _RunningRequest:
         if len(self._running) >= REQUESTS_MAX:
             raise OverloadedError(
-                f"{REQUESTS_MAX} requests are already running on this connection; wait for one "
-                "to end"
+                f"{REQUESTS_MAX} requests are already running on this connection; wait for one to "
+                "finish"
             )
         if call.id in self._running:
-            raise RejectedError(f"request id {call.id} is still in use; choose another")
+            raise RejectedError(f"request ID {call.id} is still in use; choose another")
         operation = operations().get(call.endpoint)
         if operation is None:
             raise RejectedError(
-                f"node {self._node.name!r} does not know {call.endpoint!r}, only "
-                f"{', '.join(sorted(operations()))}; it may be older than the command line",
+                f"node {self._node.name!r} has no operation {call.endpoint!r} and may be older "
+                f"than the command line; it supports {', '.join(sorted(operations()))}",
                 reason="unknown_endpoint",
             )
 

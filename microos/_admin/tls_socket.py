@@ -1,8 +1,8 @@
-"""A blocking socket with TLS, for the command line.
+"""A blocking TLS socket for the command line.
 
-`ssl.SSLSocket` is not used: one thread waits for the node while another cancels, and an OpenSSL
-connection must not be used by two threads at once. Here threads wait on the plain socket,
-without the lock that protects the TLS session.
+`ssl.SSLSocket` won't do, because one thread waits for the node while another cancels, and an
+OpenSSL connection isn't thread-safe. Here a lock protects the TLS session, and threads wait on the
+plain socket without holding it.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from microos.errors import RemoteProtocolError
 
 
 class TlsSocket:
-    """A TLS connection to a node whose certificate was verified.
+    """A TLS connection to a node whose certificate has been verified.
 
     Args:
-        plain: A connected socket with a timeout. `close` closes it.
+        plain: A connected socket with a timeout, which this object takes ownership of.
 
     Raises:
-        ValueError: The secret is not valid.
-        DecryptionError: The node belongs to another cluster or has another secret.
-        OSError: The connection was closed.
+        ValueError: If the secret is malformed.
+        DecryptionError: If the node belongs to another cluster or has a different secret.
+        OSError: If the connection is closed during the handshake.
     """
 
     def __init__(self, plain: socket.socket, *, cluster: str, secret: str) -> None:
@@ -35,8 +35,8 @@ class TlsSocket:
         tls = TlsContext(keyring, label=cluster, name="", node=CONTROL, entropy=os.urandom)
         self._plain = plain
         self._session = tls.dial()
-        self._guard = threading.Lock()
-        self._sending = threading.Lock()
+        self._session_lock = threading.Lock()
+        self._send_lock = threading.Lock()
         while not self._session.do_handshake():
             self._plain.sendall(self._session.data_to_send())
             data = self._plain.recv(64 * limits.KIB)
@@ -49,30 +49,30 @@ class TlsSocket:
         self._plain.settimeout(timeout)
 
     def sendall(self, data: bytes) -> None:
-        with self._sending:
-            with self._guard:
+        with self._send_lock:
+            with self._session_lock:
                 try:
                     self._session.write(data)
                 except RemoteProtocolError as error:
                     raise ConnectionAbortedError(str(error)) from error
-                sealed = self._session.data_to_send()
-            self._plain.sendall(sealed)
+                ciphertext = self._session.data_to_send()
+            self._plain.sendall(ciphertext)
 
     def recv(self, size_max: int) -> bytes:
         while True:
-            with self._guard:
+            with self._session_lock:
                 try:
                     data = self._session.read(size_max)
                 except RemoteProtocolError as error:
                     raise ConnectionAbortedError(str(error)) from error
             if data is not None:
                 return data
-            sealed = self._plain.recv(64 * limits.KIB)
-            if not sealed:
+            ciphertext = self._plain.recv(64 * limits.KIB)
+            if not ciphertext:
                 return b""
-            with self._guard:
-                self._session.feed(sealed)
+            with self._session_lock:
+                self._session.feed(ciphertext)
 
     def close(self) -> None:
-        """Close the connection without a TLS shutdown: no answer is expected any more."""
+        """Close the connection, skipping the TLS shutdown because no response is outstanding."""
         self._plain.close()

@@ -10,9 +10,9 @@ OPTIONAL = ("click", "rich")
 
 
 def main() -> None:
-    """Run `microos`; exit with one of the codes of `_cli/exits.py`."""
+    """Run `microos` and exit with one of the codes in `_cli/exits.py`."""
     try:
-        # Imported here because `microos-node` imports this package but needs no optional package.
+        # Imported here so that `microos-node`, which shares this package, works without the extra.
         from microos._cli import commands
     except ImportError as error:
         if error.name not in OPTIONAL:

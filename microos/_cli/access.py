@@ -1,4 +1,4 @@
-"""The commands for accounts and policy that prompt for secrets, or check before they act."""
+"""The account and policy commands that prompt for secrets or run checks before they act."""
 
 from __future__ import annotations
 
@@ -12,17 +12,19 @@ from microos.errors import RejectedError
 
 @custom("account create")
 @click.option(
-    "--no-secret", is_flag=True, help="A program that cannot keep a secret, such as a web page."
+    "--no-secret",
+    is_flag=True,
+    help="Create a public client, such as a web page, which has no secret.",
 )
 def create_account(target: CommandTarget, user: bool, no_secret: bool, **account: Any) -> None:
     if user and no_secret:
-        raise click.UsageError("--user and --no-secret exclude each other; give one of them")
+        raise click.UsageError("--user and --no-secret are mutually exclusive")
     secret = prompt_secret("Password", is_new=True) if user else "" if no_secret else None
     target.run("account.create", secret=secret, user=user, **account)
 
 
 @custom("account update")
-@click.option("--secret", is_flag=True, help="Ask for a new password or secret.")
+@click.option("--secret", is_flag=True, help="Prompt for a new password or secret.")
 def update_account(target: CommandTarget, name: str, secret: bool, **changes: Any) -> None:
     if secret:
         changes["secret"] = prompt_secret("New secret", is_new=True)

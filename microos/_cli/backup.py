@@ -1,4 +1,4 @@
-"""`microos backup` and `microos restore`: copy the data of a cluster into a file, and back."""
+"""`microos backup` and `microos restore`, which transfer a backup between a node and a file."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from microos._cli.target import CommandTarget, click
 from microos.errors import StorageError
 
 RESTORE_TIMEOUT = 30.0
-"""Shortest timeout of `microos restore`: the node becomes ready again meanwhile [s]."""
+"""The minimum timeout of `microos restore` in seconds, which lets the node become ready again."""
 
 
 @custom("backup")
@@ -31,7 +31,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
             os.fsync(written.fileno())
         part.replace(file)
     except OSError as error:
-        raise StorageError(f"{file} cannot be written: {error.strerror}") from error
+        raise StorageError(f"cannot write {file}: {error.strerror}") from error
     finally:
         with suppress(OSError):
             part.unlink()
@@ -39,7 +39,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
 
 
 def _open_private(path: str, flags: int) -> int:
-    """Open a file that only its owner can read, because it contains accounts."""
+    """Create a file that only its owner can read, because a backup contains the accounts."""
     return os.open(path, flags, 0o600)
 
 
@@ -48,7 +48,7 @@ def _open_private(path: str, flags: int) -> int:
 def restore(target: CommandTarget, file: Path) -> None:
     data = file.read_bytes()
     with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
-        for begin in range(0, max(len(data), 1), MIB):
-            is_last = begin + MIB >= len(data)
-            client.call("restore", data=data[begin : begin + MIB], is_last=is_last)
-    target.show({"file": str(file), "bytes": len(data)}, f"{file} is restored")
+        for start in range(0, max(len(data), 1), MIB):
+            is_last = start + MIB >= len(data)
+            client.call("restore", data=data[start : start + MIB], is_last=is_last)
+    target.show({"file": str(file), "bytes": len(data)}, f"restored from {file}")

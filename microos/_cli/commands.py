@@ -1,8 +1,8 @@
-"""The `microos` command, which works through any node of the cluster.
+"""The `microos` command, which can administer a cluster through any of its nodes.
 
-It uses a blocking socket (`_admin/client.py`) and never imports trio, so a command costs one
-process start and one round trip. Most commands are derived from the admin operations in
-`_admin/operations/`. This package implements only those that do more than print one result.
+It uses a blocking socket (`_admin/client.py`) and never imports trio, so a command costs little
+more than a process start and a round trip. Most commands are derived from the admin operations in
+`_admin/operations/`. This package implements only those that do more than print a result.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from microos.errors import MicroosError, UnavailableError, UncertainError
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command, by default `overview`, and return its exit code (`_cli/exits.py`)."""
+    """Run one command and return its exit code (see `_cli/exits.py`)."""
     try:
         code = cli.main(list(arguments), "microos", standalone_mode=False)
     except click.ClickException as error:
@@ -49,9 +49,10 @@ def run(arguments: Sequence[str]) -> int:
 )
 @click.version_option(package_name="microos", prog_name="microos")
 def cli() -> None:
-    """Query and control a microos cluster through one of its nodes.
+    """Inspect and administer a microos cluster through any of its nodes.
 
-    Without a command it shows the state of the cluster, and what to do next.
+    Without a command, this runs `overview`. Global options can come before or after the command.
+    Durations have a unit, as in 500ms, 5m or 1h; a plain number is in seconds.
 
     \b
     Examples:
@@ -64,12 +65,12 @@ def cli() -> None:
 
     \b
     Exit codes:
-      0  done
-      2  wrong usage or settings
-      3  unavailable: nothing happened, it is safe to try again
-      4  uncertain: the change may have happened
-      5  rejected: trying again will not help
-      1  any other error
+      0  success
+      1  not found, or any other error
+      2  invalid usage or settings
+      3  unavailable: nothing was changed, so it is safe to retry
+      4  uncertain: the change may have been applied
+      5  rejected: retrying won't help
     """
 
 
@@ -78,12 +79,14 @@ def cli() -> None:
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, one value per line.")
 def keygen(as_json: bool) -> None:
-    """Print a new cluster secret: 32 random bytes as base64. Needs no running node.
+    """Generate a cluster secret.
+
+    The secret is 32 random bytes, encoded as base64. This command doesn't need a running node.
 
     \b
     Examples:
       (umask 077; microos keygen > secret)
-      MICROOS_SECRET="$(cat secret)" microos-node --cluster shop --bind 10.0.0.5:7946
+      microos-node --secret-file secret --cluster shop --bind 10.0.0.5:7946
     """
     key = os.urandom(KEY_SIZE)
     if as_json:
@@ -97,13 +100,13 @@ LOCAL.update(keygen=keygen, completion=completion.completion)
 
 @custom("leave")
 def leave(target: CommandTarget) -> None:
-    # Without --node, don't remove just any node of this user.
+    # Without --node, use the default address rather than whichever local node happens to be found.
     with target._replace(node=target.node or DEFAULT_NODE).client() as client:
         try:
             left = next(client.stream("leave"))
         except UnavailableError as error:
             raise UncertainError(
-                f"{error}; the node may have left, so run `microos members` on another node",
+                f"{error}; the node may have left, so check with `microos members` on another node",
                 reason=error.reason,
             ) from error
     target.render("leave", left)
@@ -121,10 +124,12 @@ def doctor(target: CommandTarget, level: str) -> int:
 @click.option(
     "--history",
     is_flag=True,
-    help="List how the instances have changed in the last hour, the newest change first.",
+    help="List the changes to instances in the last hour, newest first.",
 )
 def services(target: CommandTarget, service: str | None, history: bool) -> None:
-    """List all services and their endpoints, or the instances of SERVICE.
+    """List the services, or the instances of one service.
+
+    With SERVICE, the exit code is 1 if it has no instances.
 
     Examples:
         microos services
@@ -140,7 +145,7 @@ def services(target: CommandTarget, service: str | None, history: bool) -> None:
 @custom("db list")
 @click.argument("database", default="", shell_complete=completion.databases)
 def db_list(target: CommandTarget, database: str) -> None:
-    """List all databases with the nodes that serve them, or the tables of DATABASE."""
+    """List the databases, or the tables of one database."""
     if database:
         target.run("db.tables", database=database)
     else:
@@ -151,10 +156,10 @@ def db_list(target: CommandTarget, database: str) -> None:
 @click.argument("name", required=False, shell_complete=completion.metrics)
 @click.argument("labels", metavar="[LABEL=VALUE]...", type=word_type(parse_label), nargs=-1)
 def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str, str]]) -> None:
-    """Print the metric NAME, summed over all nodes, or list the metrics that the node has.
+    """List the metrics, or print one summed over all nodes.
 
-    For a histogram this is the number of its values. The quantiles follow: half of the values are
-    at most p50.
+    For a histogram, the command prints the number of observations, followed by the 50th, 90th and
+    99th percentiles.
 
     Examples:
         microos metrics
@@ -168,7 +173,7 @@ def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str,
 
 
 @custom("config get")
-@click.option("--reveal", is_flag=True, help="Print secrets in clear; needs the cluster secret.")
+@click.option("--reveal", is_flag=True, help="Decrypt secrets, which requires the cluster secret.")
 def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
     state = target.call("config.get", path=path, sealed=reveal, **options)
     if reveal:
@@ -197,7 +202,7 @@ def _config_exists(target: CommandTarget, path: str) -> bool:
     type=click.IntRange(1, EVENT_BATCH_SIZE),
     default=10,
     show_default=True,
-    help="Print at most this many.",
+    help="The maximum number of events to print.",
 )
 def event_search(target: CommandTarget, limit: int, **query: Any) -> None:
     with (
@@ -207,7 +212,7 @@ def event_search(target: CommandTarget, limit: int, **query: Any) -> None:
         for event in islice(events, limit):
             target.render("event.search", event)
         if next(events, None) is not None:
-            click.echo("there are further events; raise --limit, or select fewer", err=True)
+            click.echo("more events match; increase --limit or narrow the search", err=True)
 
 
 @custom("traces")
@@ -221,17 +226,17 @@ def traces(target: CommandTarget, **query: Any) -> None:
 
 
 @custom("top")
-@click.option("--once", is_flag=True, help="Print the tables once.")
+@click.option("--once", is_flag=True, help="Print the tables once and exit.")
 def top_command(target: CommandTarget, once: bool) -> None:
-    """Watch the services, the slowest endpoints and the nodes of the cluster.
+    """Show live statistics for services, endpoints and nodes.
 
-    The figures of calls are those of the last 10 to 20 seconds, as the callers see them. Press 1 to
-    5 to sort them by a column, and q to quit. With --json, or without a terminal, they are printed
-    once.
+    Call statistics cover the last 10 to 20 seconds and are measured by the callers. Press 1 to 5 to
+    sort by a column, and q to quit. With --json, or if the output isn't a terminal, the statistics
+    are printed once.
 
-    Example:
-      microos top
-      microos top --once
+    Examples:
+        microos top
+        microos top --once
     """
     # Imported here because only this command needs a terminal.
     from microos._cli.top import top

@@ -1,7 +1,7 @@
-"""`microos completion`, and the names that shells complete: `microos config get or<TAB>`.
+"""`microos completion`, and shell completion of names, as in `microos config get or<TAB>`.
 
-click completes commands and options. For a name, it calls a function of this module, which asks the
-running node. Without an answer there are no suggestions, and no error.
+click completes commands and options itself. For names, it calls the functions in this module, which
+query a running node. If the node doesn't respond, they silently return no suggestions.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ from microos._cli.target import CommandTarget, click, completion_script, global_
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
-"""Longest wait for the node [s]. The user waits for the shell."""
+"""Seconds to wait for the node. This is short because the user's shell blocks meanwhile."""
 
 LEADERS = "microos.leader"
-"""The namespace of elections, as in `sync/_lock.py`. That module would import trio."""
+"""The election namespace, duplicated from `sync/_lock.py` because that module imports trio."""
 
 EVENTS = 100
-"""Topics are those of the newest events, this many."""
+"""The number of recent events whose topics are suggested."""
 
 SHELL_SAFE = re.compile(r"[\w./@][\w./@:+=,%-]*")
-"""Names that are suggested. They come from other nodes, and bash does not quote them: it would run
-the command in `$(...)`. One that begins with a hyphen would be an option."""
+"""Matches the names that are safe to suggest. Names come from other nodes and bash doesn't quote
+them, so it would execute `$(...)`, and a leading hyphen would turn a name into an option.
+"""
 
 Complete = Callable[[click.Context, click.Parameter, str], list[str]]
 
@@ -35,7 +36,7 @@ def _completer(read: Callable[[ControlClient, dict[str, Any]], Iterable[str]]) -
     """Return a function for `shell_complete`.
 
     Args:
-        read: Returns all names, given the arguments that are already typed.
+        read: Returns all candidates, given the arguments that have been typed so far.
     """
 
     def complete(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
@@ -100,14 +101,15 @@ def leaders(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
 @click.command(cls=Command, params=global_options(inert=True))
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print a script that lets SHELL complete commands, options and names.
+    """Print a shell completion script.
 
-    The names of services, config documents, buckets and others come from the running node.
+    The script completes commands and options, as well as the names of services, config documents,
+    buckets and so on, which it fetches from a running node. In zsh, load it after compinit.
 
     \b
     Examples:
       echo 'eval "$(microos completion bash)"' >> ~/.bashrc
-      echo 'eval "$(microos completion zsh)"' >> ~/.zshrc      # after compinit
+      echo 'eval "$(microos completion zsh)"' >> ~/.zshrc
       microos completion fish > ~/.config/fish/completions/microos.fish
     """
     click.echo(completion_script(shell))

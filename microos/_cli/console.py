@@ -1,4 +1,4 @@
-"""`microos console`: the URL of the web console."""
+"""`microos console`, which prints the URL of the web console."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from microos.errors import MicroosError, RejectedError
 @click.option(
     "--url",
     metavar="URL",
-    help="Where a program on this machine serves `microos.http`. Default: the address of "
-    "`microos-node --http`.",
+    help="The URL at which a local application serves `microos.http`. Default: the address "
+    "from `microos-node --http`.",
 )
-@click.option("--api", is_flag=True, help="Print the URL of the HTTP API for programs.")
+@click.option("--api", is_flag=True, help="Print the URL of the HTTP API instead.")
 def console(target: CommandTarget, url: str | None, api: bool) -> None:
     found = target.call("console")
-    if not (url or found["address"]) and (other := _other_server(target)) is not None:
+    if not (url or found["address"]) and (other := _find_http_server(target)) is not None:
         raise RejectedError(
-            f"this node serves no HTTP, but {other['name']!r} does; run `microos console --node "
-            f"{other['address']}`"
+            f"this node doesn't serve HTTP, but {other['name']!r} does; run `microos console "
+            f"--node {other['address']}`"
         )
     base = url or url_of(found["address"])
     scheme, _, rest = base.rstrip("/").rpartition("://")
     page = f"{scheme or 'http'}://{rest}/#token={found['token']}"
-    programs = f"{scheme or 'http'}://microos:{found['token']}@{rest}/api/v1/"
-    shown = {"url": page, "api": programs, "token": found["token"]}
-    target.show(shown, programs if api else page)
+    api_url = f"{scheme or 'http'}://microos:{found['token']}@{rest}/api/v1/"
+    urls = {"url": page, "api": api_url, "token": found["token"]}
+    target.show(urls, api_url if api else page)
 
 
-def _other_server(target: CommandTarget) -> dict[str, Any] | None:
+def _find_http_server(target: CommandTarget) -> dict[str, Any] | None:
     """Return a member that serves HTTP, or None if none is found."""
     until = time.monotonic() + target.timeout
     members: list[dict[str, Any]] = target.call("members")
@@ -51,21 +51,21 @@ def _other_server(target: CommandTarget) -> dict[str, Any] | None:
 
 
 def url_of(address: str) -> str:
-    """Return the URL by which programs on the same machine reach an HTTP server.
+    """Return the loopback URL of the HTTP server that listens on `address`.
 
     Raises:
-        RejectedError: There is no server, or it does not listen on loopback.
+        RejectedError: If there is no server, or it doesn't listen on loopback.
     """
     if not address:
         raise RejectedError(
-            "the node serves no HTTP; start it with --http 127.0.0.1:7980, or pass the --url where "
-            "your program serves microos.http"
+            "the node doesn't serve HTTP; start it with --http 127.0.0.1:7980, or pass the --url "
+            "at which your application serves microos.http"
         )
     host, port = parse_address(address).host, parse_address(address).port
     local = str(Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port))
     if not is_loopback(local):
         raise RejectedError(
-            f"the API answers on loopback only, and the node serves HTTP on {address}; start it "
-            f"with --http 127.0.0.1:{port} or --http 0.0.0.0:{port}"
+            "the console's token is accepted only over loopback, but the node serves HTTP on "
+            f"{address}; start it with --http 127.0.0.1:{port} or --http 0.0.0.0:{port}"
         )
     return f"http://{local}"

@@ -1,9 +1,9 @@
-"""`microos-node`: run one node as a separate process.
+"""`microos-node`, which runs a standalone node.
 
-Settings come from a file, the environment and the options below. All wrong settings are reported
-together. SIGTERM and SIGINT stop the node gracefully, and a second signal aborts its handover.
-`microos leave` decommissions it. The exit code is 0 unless the node abandoned data that another
-node could have taken. `recover.py` contains `microos-node recover`.
+Settings come from a file, the environment and the command line, and all invalid settings are
+reported together. SIGTERM and SIGINT shut the node down gracefully, a second signal aborts the
+handover, and `microos leave` decommissions the node. A shutdown exits with 0 unless it abandoned
+data that another node could have taken over. `microos-node recover` is implemented in `recover.py`.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from microos.log._output import LogOutput, StandardStream, install, log_node_eve
 from microos.settings import _PRESETS, Settings
 
 LOG_FILE = "log.json"
-"""Name of the log file in the data directory."""
+"""The name of the log file in the data directory."""
 
 LOG_FILE_SIZE = 1_000_000
-"""Bytes at which the log file rotates. It is small because the data directory's disk may be."""
+"""The size in bytes at which the log file is rotated, kept small for the sake of small disks."""
 
 NO_FILE = "none"
 
@@ -62,7 +62,7 @@ exit codes:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run `microos-node`; exit with one of the codes of `_cli/exits.py`."""
+    """Run `microos-node` and exit with one of the codes in `_cli/exits.py`."""
     arguments = sys.argv[1:] if arguments is None else arguments
     if (index := _find_subcommand(arguments, "recover")) is not None:
         from microos._cli import recover  # Rarely needed.
@@ -99,7 +99,7 @@ def _find_subcommand(arguments: Sequence[str], name: str) -> int | None:
 
 
 def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> LogOutput:
-    """Send the log to standard output and to the log file, and return the former."""
+    """Start logging to standard output and the log file, and return the output for the former."""
     fields = {"service.name": "microos-node", "service.version": version("microos")}
     stream = StandardStream(None if sys.stdout is None else 1, "standard output")
     text = ConsoleFormatter(has_colors=os.isatty(1), has_date=True)
@@ -179,7 +179,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--service",
         metavar="NAME[=VERSION|=URL[,HEALTH]]",
-        type=_service,
+        type=_parse_service,
         action="append",
         default=[],
         help="register a service that runs alongside this node, or an HTTP service at URL whose "
@@ -188,7 +188,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--db",
         metavar="NAME=URL",
-        type=_database,
+        type=_parse_database,
         action="append",
         default=[],
         help="serve a database to the cluster as NAME, such as shop=sqlite:///shop.db; a {path} in "
@@ -197,7 +197,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--http",
         metavar="HOST:PORT",
-        type=_address,
+        type=_parse_http_address,
         help="serve the console, the HTTP API, health checks and metrics at this address; requires "
         "the `http` extra",
     )
@@ -223,27 +223,27 @@ def parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _address(text: str) -> Address:
-    """Return the address of the HTTP server."""
+def _parse_http_address(text: str) -> Address:
+    """Parse the argument of `--http`."""
     try:
         return parse_address(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
 
 
-def _service(text: str) -> tuple[str, str]:
-    """Return (name, version) of a service to announce."""
+def _parse_service(text: str) -> tuple[str, str]:
+    """Parse the argument of `--service` into a name and a version or URL."""
     name, _, release = text.partition("=")
     if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
         raise argparse.ArgumentTypeError(
-            f"a service name has 1 to {limits.SERVICE_NAME_LENGTH} characters, found {name!r}; "
-            "write NAME or NAME=VERSION"
+            f"expected NAME or NAME=VERSION with a name of 1 to {limits.SERVICE_NAME_LENGTH} "
+            f"characters, got {name!r}"
         )
     return name, release
 
 
-def _database(text: str) -> tuple[str, str]:
-    """Return (name, URL) of a database to serve."""
+def _parse_database(text: str) -> tuple[str, str]:
+    """Parse the argument of `--db` into a name and a URL."""
     name, _, url = text.partition("=")
     if not name or "://" not in url:
         raise argparse.ArgumentTypeError("expected NAME=URL, such as shop=sqlite:///shop.db")
@@ -251,10 +251,10 @@ def _database(text: str) -> tuple[str, str]:
 
 
 def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
-    """Return the settings given as options.
+    """Return the settings that were given as command-line options.
 
     Raises:
-        SettingsError: The secret file cannot be used.
+        SettingsError: If the secret file can't be used.
     """
     fields = {*Settings.__struct_fields__, "preset"}
     given = {
@@ -275,8 +275,8 @@ def _run(
     http: Address | None,
     stdout: LogOutput,
 ) -> int:
-    # Imported here because trio and the node take long to import. Help, version and checking of
-    # settings do not need them.
+    # Imported here because trio and the node are slow to import, and `--help`, `--version` and
+    # settings validation don't need them.
     import trio
 
     from microos._cluster.statistics import QueueStatistics
@@ -300,8 +300,8 @@ def _run(
 
             server = HttpServer(http)
         except ImportError:
-            fault = missing_extra("--http", "http")
-            return report_error("microos-node", SettingsError([fault]))
+            message = missing_extra("--http", "http")
+            return report_error("microos-node", SettingsError([message]))
         except MicroosError as error:
             return report_error("microos-node", error)
 
@@ -312,7 +312,7 @@ def _run(
     failures: list[str] = []
 
     async def run_node() -> None:
-        """Run the node until a signal arrives, it leaves, or it fails."""
+        """Run the node until it receives a signal, leaves the cluster or fails."""
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             open_node = opener(external, (), settings, (), None, False, may_share=False)
             async with open_node(in_own_loop) as node:
@@ -367,7 +367,7 @@ def _run(
 
 @asynccontextmanager
 async def _serving_http(server: Any, node: Any) -> AsyncIterator[None]:
-    """Let the HTTP server, if there is one, answer while the block runs."""
+    """Run the HTTP server, if there is one, for the duration of the block."""
     if server is None:
         yield
         return

@@ -10,7 +10,7 @@
 | `tuple`, `Mapping` | can be repeated; a mapping takes NAME=VALUE |
 | `Json` | JSON, or a string with `--text` |
 
-`CliSyntax` annotations refine this. A command is built only when it is used, to keep the start fast.
+`CliSyntax` annotations refine this. Commands are built on demand, to keep startup fast.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _custom: dict[str, click.Command] = {}
 
 
 def custom(words: str) -> Callable[[Callable[..., Any]], None]:
-    """Implement a command by hand. The function receives a `CommandTarget` and may return an exit code.
+    """Register a handwritten command, which receives a `CommandTarget` and may return an exit code.
 
     If an operation declares a command with the same words, the function inherits its help and
     receives its arguments, in addition to the click parameters that it declares itself.
@@ -66,31 +66,37 @@ def custom(words: str) -> Callable[[Callable[..., Any]], None]:
 
 
 class CommandTable(Mapping[str, click.Command]):
-    """The subcommands of the group whose words are `prefix`."""
+    """The subcommands of the group that `prefix` names, built on demand."""
 
     def __init__(self, prefix: str = "") -> None:
         self._prefix = prefix
 
     def __iter__(self) -> Iterator[str]:
-        below = [each for each in (*LOCAL, *_custom, *_declared()) if each.startswith(self._prefix)]
+        below = [
+            each
+            for each in (*LOCAL, *_custom, *_declared_commands())
+            if each.startswith(self._prefix)
+        ]
         return iter({each.removeprefix(self._prefix).split()[0]: None for each in below})
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
     def __getitem__(self, name: str) -> click.Command:
-        words, declared = self._prefix + name, _declared()
+        words, declared = self._prefix + name, _declared_commands()
         if words in LOCAL:
             return LOCAL[words]
         if words in declared or words in _custom:
-            return _command(name, declared.get(words), _custom.get(words))
+            return _build_command(name, declared.get(words), _custom.get(words))
         subcommands: Any = CommandTable(f"{words} ")
         if not subcommands:
             raise KeyError(name)
-        return CommandGroup(name, subcommands, words=words, help=_help(GROUPS.get(words, "")))
+        return CommandGroup(
+            name, subcommands, words=words, help=_format_help(GROUPS.get(words, ""))
+        )
 
 
-def _declared() -> dict[str, AdminOperation]:
+def _declared_commands() -> dict[str, AdminOperation]:
     return {
         each.command or name.replace(".", " ").replace("_", "-"): each
         for name, each in operations().items()
@@ -98,7 +104,7 @@ def _declared() -> dict[str, AdminOperation]:
     }
 
 
-def _help(docstring: str) -> str:
+def _format_help(docstring: str) -> str:
     """Keep click from rewrapping the paragraphs that have indented lines, such as examples."""
     paragraphs = inspect.cleandoc(docstring).split("\n\n")
     return "\n\n".join(
@@ -106,7 +112,7 @@ def _help(docstring: str) -> str:
     )
 
 
-def _command(
+def _build_command(
     name: str, operation: AdminOperation | None, own: click.Command | None
 ) -> click.Command:
     extras = own.params if own else []
@@ -116,7 +122,7 @@ def _command(
     syntaxes = [each for each in syntaxes if not each.cli.hidden]
     params = [each.declare() for each in syntaxes if not each.cli.prompt] + extras
     if values := [each.metavar for each in syntaxes if each.is_json]:
-        help = f"Take {' and '.join(values)} as a string, not as JSON."
+        help = f"Treat {' and '.join(values)} as a plain string rather than JSON."
         params.append(click.Option(["--text", "as_text"], is_flag=True, help=help))
     if operation and operation.confirm:
         params.append(
@@ -146,11 +152,11 @@ def _command(
         return None
 
     docstring = operation.description if operation else own and own.help
-    return Command(name, callback=run, params=params, help=_help(docstring or ""))
+    return Command(name, callback=run, params=params, help=_format_help(docstring or ""))
 
 
 class _CommandParameter:
-    """How one parameter is written on the command line."""
+    """The command-line syntax of one parameter of an operation."""
 
     def __init__(self, parameter: OperationParameter) -> None:
         self._parameter = parameter
@@ -186,7 +192,7 @@ class _CommandParameter:
         return click.Option(flags, multiple=self._is_repeated, help=help.strip(), **settings)
 
     def convert(self, given: Any, as_text: bool) -> Any:
-        """Return the argument for what click has parsed."""
+        """Convert the value that click parsed into the operation's argument."""
         if self.cli.prompt:
             return prompt_secret(self.cli.prompt)
         if given is None or given == ():
@@ -210,7 +216,7 @@ class _CommandParameter:
             number = click.IntRange if self._type is int else Duration
             return number(bounds.get("ge", bounds.get("gt")), bounds.get("le"), "gt" in bounds)
         if "pattern" in bounds:
-            return word_type(partial(_matching, bounds["pattern"]))
+            return word_type(partial(_require_match, bounds["pattern"]))
         return word_type(nonempty) if bounds.get("min_length") else str
 
 
@@ -218,17 +224,19 @@ def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], CliSyntax]:
     """Return a type without `Annotated` and `| None`, its constraints, and its last `CliSyntax`."""
     if get_origin(annotation) in (Union, UnionType):
         annotation = next(each for each in get_args(annotation) if each is not NoneType)
-    bare, *notes = get_args(annotation) if get_origin(annotation) is Annotated else [annotation]
+    bare, *annotations = (
+        get_args(annotation) if get_origin(annotation) is Annotated else [annotation]
+    )
     bounds = {
-        name: getattr(note, name)
-        for note in notes
+        name: getattr(each, name)
+        for each in annotations
         for name in ("ge", "gt", "le", "min_length", "pattern")
-        if getattr(note, name, None) is not None
+        if getattr(each, name, None) is not None
     }
     return (
         bare,
         bounds,
-        next((note for note in reversed(notes) if isinstance(note, CliSyntax)), CliSyntax()),
+        next((each for each in reversed(annotations) if isinstance(each, CliSyntax)), CliSyntax()),
     )
 
 
@@ -246,24 +254,24 @@ def word_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
 
 def nonempty(word: str) -> str:
     if not word:
-        raise ValueError("expected at least one character, found an empty string")
+        raise ValueError("expected at least one character, got an empty string")
     return word
 
 
-def _matching(pattern: str, word: str) -> str:
+def _require_match(pattern: str, word: str) -> str:
     if not re.search(pattern, word):
-        raise ValueError(f"expected a match for {pattern}, found {word!r}")
+        raise ValueError(f"expected a match for {pattern}, got {word!r}")
     return word
 
 
 def parse_json(name: str, value: str, *, text: bool) -> Any:
-    """Return the value of the JSON given for the argument `name`. `-` stands for standard input.
+    """Decode the JSON given for the argument `name`, reading standard input if it is `-`.
 
     Args:
-        text: Return the argument itself (`--text`).
+        text: Return the string as it is, for `--text`.
 
     Raises:
-        UsageError: It is not JSON; the message shows how to pass a text.
+        UsageError: If the value isn't valid JSON. The message shows how to pass a string.
     """
     if value == "-":
         value = sys.stdin.buffer.read().decode("utf-8", "surrogateescape").removesuffix("\n")
@@ -273,9 +281,9 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
         return msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         if len(value) > ECHOED_VALUE_MAX:
-            shown, quoted = f"{value[:ECHOED_VALUE_MAX]}...", "it in double quotes"
+            excerpt, quoted = f"{value[:ECHOED_VALUE_MAX]}...", "it in double quotes"
         else:
-            shown, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
+            excerpt, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
         raise click.UsageError(
-            f"{name} is not JSON: {shown} ({error}). To pass a text, write {quoted} or add --text."
+            f"{name} is not JSON: {excerpt} ({error}). To pass a string, write {quoted} or add --text."
         ) from error

@@ -1,13 +1,13 @@
-"""Exit codes and error lines of the command line.
+"""Exit codes and error reporting for the command line.
 
-| code | |
+| code | meaning |
 |---|---|
-| 0 | done |
-| 1 | any other error |
-| 2 | wrong usage or settings |
-| 3 | `UnavailableError`: nothing happened, it is safe to try again |
-| 4 | `UncertainError`: the change may have happened |
-| 5 | `RejectedError`: trying again will not help |
+| 0 | success |
+| 1 | not found, or any other error |
+| 2 | invalid usage or settings |
+| 3 | `UnavailableError`: nothing was changed, so it is safe to retry |
+| 4 | `UncertainError`: the change may have been applied |
+| 5 | `RejectedError`: retrying won't help |
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ CODES: tuple[tuple[type[MicroosError], int], ...] = (
 
 
 def report_error(program: str, error: MicroosError) -> int:
-    """Print an error on one line, or one line per wrong setting; return the exit code."""
+    """Print an error on one line, or one line per invalid setting, and return the exit code."""
     lines = error.errors if isinstance(error, SettingsError) else [" ".join(str(error).split())]
     for line in lines:
         _print_error(f"{program}: {escape_for_terminal(line)}\n")
@@ -47,7 +47,7 @@ def report_error(program: str, error: MicroosError) -> int:
 
 
 def report_write_error(program: str, error: OSError) -> int:
-    """Return the exit code after a failed write to standard output; a closed pipe is no error."""
+    """Return the exit code for a failed write to standard output. A broken pipe is not an error."""
     _redirect_to_null(sys.stdout)
     if isinstance(error, BrokenPipeError):
         return 0
@@ -56,7 +56,7 @@ def report_write_error(program: str, error: OSError) -> int:
 
 
 def _print_error(line: str) -> None:
-    """Write to standard error. A failure is ignored: the exit code still reports the error."""
+    """Write to standard error, ignoring failures because the exit code still reports the error."""
     if sys.stderr is None:
         return
     try:
@@ -67,5 +67,5 @@ def _print_error(line: str) -> None:
 
 
 def _redirect_to_null(stream: TextIO) -> None:
-    """Redirect a stream whose write failed. Python flushes it at exit, which would fail again."""
+    """Redirect a broken stream to the null device, so that flushing it at exit doesn't fail too."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

@@ -1,8 +1,8 @@
-"""Run a command while holding a lock. If the lock is lost, the command is terminated.
+"""Runs a command while holding a lock, and terminates it if the lock is lost.
 
-The command finds its fencing token in MICROOS_FENCING_TOKEN and should pass it with every
-write. It does not get the cluster secret. A command may be terminated too late. Only a store that
-compares fencing tokens rejects what such a command still writes.
+The command receives its fencing token in MICROOS_FENCING_TOKEN, but not the cluster secret.
+Termination can come too late to stop a write, so the command should pass the token with every
+write: only a store that checks fencing tokens can reject writes from a former lock holder.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import LeaseLostError, MicroosError
 
 TERMINATE_TIMEOUT = 5.0
-"""Time between SIGTERM and SIGKILL [s]."""
+"""Seconds between SIGTERM and SIGKILL."""
 
-# Exit codes of a command that cannot be started, as POSIX shells return them.
+# The exit codes that POSIX shells use for a command that can't be started.
 NOT_FOUND = 127
 NOT_EXECUTABLE = 126
 
@@ -50,14 +50,15 @@ def lock(target: CommandTarget, **arguments: Any) -> int:
 @click.option(
     "--ttl",
     type=Duration(min=0.0, max=1e9, min_open=True),
-    help="How long the leadership lasts if its owner stops responding. Default: the node's "
-    "setting sync.ttl.",
+    help="How long the leadership lasts if the leader stops responding. Default: the node's "
+    "sync.ttl setting.",
 )
 def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
-    """Run COMMAND while leading the election NAME; exit with the exit code of COMMAND.
+    """Run a command while leading an election.
 
-    The command waits until it leads, without a time limit, and prints why. Everything else is as
-    with `microos lock`. A lock of the same name is independent.
+    The command waits indefinitely to become the leader of the election NAME, and reports what it is
+    waiting for. Otherwise it behaves like `microos lock`. An election is independent of a lock with
+    the same name.
 
     Example:
         microos leader scheduler -- ./scheduler.sh
@@ -69,13 +70,13 @@ def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
 
 
 def _show_wait(client: ControlClient, name: str) -> None:
-    """Print why the node cannot lead an election at once, if there is a reason."""
+    """Print the reason why leadership can't be acquired immediately, if there is one."""
     if reason := client.call("status")["reason"]:
         click.echo(f"waiting for the cluster: {reason}", err=True)
     for owner in client.call("locks", name=name):
         if owner["namespace"] == completion.LEADERS:
             since = local_time(owner["since"])
-            others = f"; {owner['waiters']} others wait" if owner["waiters"] else ""
+            others = f"; {owner['waiters']} others waiting" if owner["waiters"] else ""
             click.echo(
                 f"waiting: {escape_for_terminal(owner['node'])} has led since {since}{others}",
                 err=True,
@@ -94,17 +95,20 @@ def hold(
 
     Args:
         as_json: Print the grant to standard error before the command starts.
-        options: Further arguments of the admin operation `lock`.
+        options: Further arguments for the admin operation `lock`.
 
     Raises:
-        UnavailableError: If the lock doesn't become free in time.
-        LeaseLostError, UnavailableError: If the lock was lost and the command terminated.
+        UnavailableError: If the lock can't be acquired in time.
+        LeaseLostError, UnavailableError: If the lock was lost and the command was terminated.
     """
     with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
         for grant in stream:
             if ttl := options.get("ttl"):
-                # A suspended node cannot say that the lock is lost.
-                stream.silence_max = min(HEARTBEAT_TIMEOUT, max(2 * HEARTBEAT_INTERVAL, ttl / 2))
+                # A suspended node can't report that the lock is lost, so give up on it before the
+                # TTL expires.
+                stream.heartbeat_timeout = min(
+                    HEARTBEAT_TIMEOUT, max(2 * HEARTBEAT_INTERVAL, ttl / 2)
+                )
             if as_json:
                 click.echo(json_text(grant), err=True)
             return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
@@ -121,10 +125,10 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
         else:
             process.send_signal(number)
 
-    # The command must not learn the cluster secret.
+    # Don't leak the cluster secret to the command.
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
-    # The handlers are installed before the command starts, because a signal in between would end
-    # only this process. SIGINT isn't forwarded, since a terminal sends it to the command as well.
+    # Install the handlers before starting the command, because a signal in between would terminate
+    # only this process. SIGINT isn't forwarded, since the terminal already sends it to the command.
     with signal_handlers({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
         try:
             process = subprocess.Popen(command, env=inherited | variables)
@@ -135,11 +139,14 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
             process.send_signal(number)
         done = threading.Event()
         lost: list[MicroosError] = []
-        watcher = threading.Thread(target=_watch, args=(stream, process, done, lost), daemon=True)
+        watcher = threading.Thread(
+            target=_terminate_on_loss, args=(stream, process, done, lost), daemon=True
+        )
         watcher.start()
         code = process.wait()
     done.set()
-    # The watcher ends when the node confirms. If the node is gone, the lock is released anyway.
+    # The watcher exits once the node confirms the release. If the node is down, the lock expires
+    # anyway.
     with suppress(MicroosError):
         stream.cancel()
     watcher.join()
@@ -148,13 +155,13 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
     return 128 - code if code < 0 else code
 
 
-def _watch(
+def _terminate_on_loss(
     stream: ControlStream,
     process: subprocess.Popen[bytes],
     done: threading.Event,
     lost: list[MicroosError],
 ) -> None:
-    """Read the stream to its end. Terminate the command if it is still running then."""
+    """Wait for the stream to end, and terminate the command if it is still running by then."""
     error: MicroosError = LeaseLostError(
         "the lock was lost while the command was running, so the command was terminated",
         reason="revoked",

@@ -1,4 +1,4 @@
-"""`microos overview`: the state of the cluster, and what to do next."""
+"""`microos overview`, which summarizes the state of the cluster and suggests next steps."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import UnauthorizedError, UnavailableError
 
 PROBLEMS = 3
-"""Problems that are shown. `microos doctor` shows all of them."""
+"""The number of problems to show. `microos doctor` shows them all."""
 
 START = """
-microos-node                         start a node here
-microos overview --node HOST:PORT    ask a node on another machine
+microos-node                         start a node on this machine
+microos overview --node HOST:PORT    connect to a remote node
 microos --help                       list all commands"""
 
 NEXT = """
@@ -23,16 +23,16 @@ microos --help    list all commands"""
 
 @custom("overview")
 def overview(target: CommandTarget) -> int:
-    """Show the state of the cluster, its most urgent problems, and what to do next.
+    """Summarize the cluster and its most urgent problems.
 
-    `microos` without a command does the same. If no node answers, it shows how to start one.
+    This is the default command. If no node is reachable, it shows how to start one.
     """
     try:
         with target.client() as client:
             status, problems = client.call("status"), client.call("doctor")
             try:
                 services = len(client.call("services"))
-            except UnauthorizedError:  # The state of the cluster needs no token.
+            except UnauthorizedError:  # Unlike the cluster's state, its services require a token.
                 services = None
     except UnavailableError as error:
         if target.as_json:

@@ -1,4 +1,4 @@
-"""`microos-node recover`: continue a cluster that has lost the majority of its voters for good."""
+"""`microos-node recover`, which restarts a cluster that has permanently lost its quorum."""
 
 from __future__ import annotations
 
@@ -126,10 +126,12 @@ def _print_lines(lines: Iterable[str]) -> None:
 
 
 def _restore_owner(folder: Path) -> None:
-    """Give files of root to the owner of the directory, because root often runs this command."""
+    """Give root-owned files back to the directory's owner, since this command often runs as
+    root.
+    """
     owner = folder.stat()
     for path in folder.rglob("*") if os.geteuid() == 0 else ():
         found = path.lstat()
-        # The owner of the directory may have made links to files elsewhere.
+        # Skip links, which the directory's owner could have pointed at files elsewhere.
         if found.st_uid == 0 and found.st_nlink == 1 and S_ISREG(found.st_mode):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -1,4 +1,4 @@
-"""`microos route`: split the calls of a service between its instances, and explain the router."""
+"""`microos route`, which splits a service's traffic and explains the router's choices."""
 
 from __future__ import annotations
 
@@ -10,34 +10,35 @@ from microos._cli.derived import custom, word_type
 from microos._cli.target import CommandTarget, click
 
 
-def share_type(text: str) -> tuple[str, float]:
-    """Accept VERSION=SHARE% and LABEL=VALUE=SHARE%."""
+def parse_share(text: str) -> tuple[str, float]:
+    """Parse VERSION=SHARE% or LABEL=VALUE=SHARE%."""
     rule, _, share = text.rpartition("=")
     try:
         percent = float(share.removesuffix("%"))
     except ValueError:
         percent = -1.0
     if not rule or not 0.0 <= percent <= 100.0 or not share.endswith("%"):
-        raise click.BadParameter(f"expected VERSION=SHARE%, such as 1.9=10%, found {text!r}")
+        raise click.BadParameter(f"expected VERSION=SHARE%, such as 1.9=10%, got {text!r}")
     return rule, percent / 100
 
 
 @custom("route")
 @click.argument("service", required=False, shell_complete=completion.services)
 @click.argument("shares", nargs=-1)
-@click.option("--clear", is_flag=True, help="End the split of SERVICE.")
+@click.option("--clear", is_flag=True, help="Remove the traffic split of SERVICE.")
 def route(target: CommandTarget, service: str | None, shares: Sequence[str], clear: bool) -> None:
-    """Send a share of the calls of SERVICE to a version, and the rest to the other versions.
+    """Show or set traffic splits, such as for a canary release.
 
-    SHARES are VERSION=SHARE%, or LABEL=VALUE=SHARE% for the instances with a label. If several
-    apply to an instance, the lowest one counts. Without SHARES, list those of all services. If the
-    calls of a version or label fail clearly more often than the others, it is set to 0%
-    automatically.
+    Each of SHARES is VERSION=SHARE% or LABEL=VALUE=SHARE%, and sends that share of the calls to
+    SERVICE to the matching instances. The other instances receive the rest. If several shares match
+    an instance, the lowest applies. A share drops to 0% automatically if its calls fail
+    significantly more often than the others. Without SHARES, the command lists the current splits.
 
-    SERVICE@KEY=VALUE stands for the calls with this metadata. Its shares replace those of SERVICE.
+    SERVICE@KEY=VALUE selects the calls that carry this metadata. Its shares take precedence over
+    those of SERVICE.
 
-    `microos route explain SERVICE.FUNCTION` lists the instances as the node ranks them, the best
-    one first, with the reasons.
+    `microos route explain SERVICE.FUNCTION` lists the instances in the router's order of
+    preference, with the reasons.
 
     Examples:
       microos route orders 1.9=10%
@@ -54,12 +55,12 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
     if service is None and clear:
         raise click.UsageError("--clear needs the name of a SERVICE")
     if clear and shares:
-        raise click.UsageError("give either SHARES or --clear")
+        raise click.UsageError("SHARES and --clear are mutually exclusive")
     name = (service or "").partition("@")[0]
     if shares or clear:
-        split = dict(map(share_type, shares))
+        split = dict(map(parse_share, shares))
         target.call("route", service=service, shares=split)
-        # A version may get its share before its first instance starts. So this is only a hint.
+        # A share may be set before the version's first instance starts, so this is only a warning.
         instances = target.call("instances", service=name)
         versions = {row["version"] for row in instances}
         labels = {f"{key}={value}" for row in instances for key, value in row["labels"].items()}

@@ -1,7 +1,7 @@
-"""Read the cluster secret from a file that only its owner can read.
+"""Reads the cluster secret from a file that only its owner can access.
 
-There is no option for the secret itself: every user of the machine can see the arguments of a
-process. The secret comes from a file or from MICROOS_SECRET.
+No option takes the secret itself, because every user of a machine can see a process's arguments. It
+always comes from a file or from MICROOS_SECRET.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from pathlib import Path
 from microos.errors import SettingsError
 
 SIZE_MAX = 4096
-"""Longer than any valid secret [bytes]."""
+"""The number of bytes to read, which is more than any valid secret needs."""
 
 
 def read_secret(path: str) -> str:
-    """Return the secret in a file.
+    """Return the secret stored in a file.
 
     Raises:
-        SettingsError: The file cannot be read, or other users can read it.
+        SettingsError: If the file can't be read, or if other users can access it.
     """
     try:
         with Path(path).open("rb") as file:

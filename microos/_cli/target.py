@@ -1,4 +1,4 @@
-"""The node that a command talks to, the options that select it, and printing its results.
+"""The node that a command connects to, the global options that select it, and result printing.
 
 This is the only module that imports click.
 """
@@ -30,7 +30,7 @@ SECRET = "microos.secret"
 
 
 class CommandTarget(NamedTuple):
-    """The node that a command asks, and how to print its answer."""
+    """The node that a command connects to, and the output format for its results."""
 
     node: str
     cluster: str
@@ -38,7 +38,7 @@ class CommandTarget(NamedTuple):
     as_json: bool
 
     def client(self) -> ControlClient:
-        """Connect to the first node that answers."""
+        """Connect to the first reachable node."""
         connect = partial(
             ControlClient,
             cluster=self.cluster,
@@ -93,12 +93,12 @@ class CommandTarget(NamedTuple):
             write(show(result, arguments))
 
     def keyring(self) -> Keyring | None:
-        """Return the keys of the cluster secret, if it was passed."""
+        """Return the keyring for the cluster secret, or None if no secret was given."""
         secret = click.get_current_context().meta[SECRET]
         return Keyring(parse_keys(secret), self.cluster) if secret else None
 
     def show(self, result: Any, text: str) -> None:
-        """Print the result with `--json`, and otherwise the text."""
+        """Print `result` as JSON with `--json`, and `text` otherwise."""
         write([msgspec.json.encode(result) if self.as_json else text])
 
 
@@ -118,11 +118,11 @@ def write(output: Output) -> None:
     """Print what a renderer has described."""
     previous: object = None
     for part in output:
-        # Names come from other nodes, and their control characters could command the terminal.
+        # Names come from other nodes, so they could contain terminal escape sequences.
         match part:
             case TextTable():
                 from microos._cli.tables import (
-                    print_table,  # rich takes longer to import than all else.
+                    print_table,  # rich is slow to import.
                 )
 
                 if isinstance(previous, TextTable):
@@ -169,7 +169,9 @@ def format_duration(seconds: float) -> str:
 
 
 def address_type(text: str) -> str:
-    """Accept HOST:PORT or a path, or several of them separated by commas. Empty: the default."""
+    """Parse a comma-separated list of addresses and paths. An empty string means the default
+    node.
+    """
     found = []
     for address in text.split(","):
         if address and "/" not in address:
@@ -177,7 +179,9 @@ def address_type(text: str) -> str:
                 parse_address(address)
             except ValueError as error:
                 if not Path(address).is_dir():
-                    raise click.BadParameter(f"{error}, which is no data directory") from error
+                    raise click.BadParameter(
+                        f"{error}, which is not a data directory either"
+                    ) from error
                 address = f"./{address}"
         found.append(address)
     return ",".join(found)
@@ -225,7 +229,7 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
         option(
             "--secret-file",
             metavar="FILE",
-            callback=_keep_secret,
+            callback=_store_secret,
             expose_value=False,
             is_eager=True,
             help="Read the cluster secret from FILE instead of $MICROOS_SECRET.",
@@ -242,26 +246,26 @@ def confirm(warning: str) -> None:
         raise MicroosError("aborted; nothing was changed")
 
 
-def _keep_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:
-    """Store the secret where `CommandTarget.client` reads it, so that no command has to pass it on."""
+def _store_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:
+    """Store the secret in the click context, so that commands don't have to pass it around."""
     secret = os.environ.get("MICROOS_SECRET") if path is None else read_secret(path)
     context.meta[SECRET] = secret or None
 
 
 def prompt_secret(what: str, *, is_new: bool = False) -> str:
-    """Ask for a secret. Without a terminal, read it from the first line of standard input.
+    """Prompt for a secret or, without a terminal, read it from the first line of standard input.
 
-    It is never an argument, because every user of the machine can see those.
+    Secrets are never passed as arguments, because every user of the machine can see those.
 
     Args:
-        is_new: Ask twice.
+        is_new: Prompt twice, to catch typing errors.
     """
     if sys.stdin.isatty():
         text: str = click.prompt(what, hide_input=True, err=True, confirmation_prompt=is_new)
         return text
     line = sys.stdin.readline().strip()
     if not line:
-        raise click.UsageError(f"{what}: expected it on standard input, found nothing")
+        raise click.UsageError(f"{what}: expected a value on standard input, got nothing")
     return line
 
 
@@ -271,7 +275,7 @@ def print_json(value: Any) -> None:
 
 
 def completion_script(shell: str) -> str:
-    """Return the script that lets a shell complete this program."""
+    """Return the completion script for a shell."""
     from click.shell_completion import get_completion_class  # Only one command needs it.
 
     script = get_completion_class(shell)

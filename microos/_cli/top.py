@@ -1,6 +1,6 @@
-"""`microos top`: services, nodes and the slowest endpoints of the cluster, in the terminal.
+"""`microos top`, a live terminal view of the cluster's services, endpoints and nodes.
 
-    control connection ─▶ reports of all nodes ─▶ rows ─▶ lines that fit the terminal
+    control connection ─▶ reports from all nodes ─▶ rows ─▶ lines that fit the terminal
 
 `rich.live` draws on the alternate screen, so the terminal's previous output reappears on exit.
 """
@@ -29,16 +29,16 @@ from microos._telemetry.log_record import escape_for_terminal
 from microos.metrics._traffic import PERIODS, CallSeries, Reports
 
 REFRESH = 1.0
-"""Time between two refreshes [s]."""
+"""Seconds between refreshes."""
 
 NAME_MIN = 16
-"""Columns on the right are left out, so that names have at least this width."""
+"""The minimum width of the name column. Columns on the right are dropped to preserve it."""
 
 Row = dict[str, Any]
 
 
 class TopColumn(NamedTuple):
-    """A column of numbers."""
+    """A table column, with the field that it shows and the function that formats it."""
 
     heading: str
     field: str
@@ -69,34 +69,34 @@ def top(target: CommandTarget, *, once: bool) -> None:
     """Show the cluster until `q` is pressed, or print it once."""
     screen = LiveScreen()
     if target.as_json or once or not (sys.stdin.isatty() and screen.is_supported):
-        found = fetch_statistics(target)
+        statistics = fetch_statistics(target)
         width = screen.console.width if sys.stdout.isatty() else sys.maxsize
-        target.show(found, "\n".join(format_tables(found, None, width)))
+        target.show(statistics, "\n".join(format_tables(statistics, None, width)))
         return
     sort: int | None = None
     help = f"q quit   1-{len(CALLS) + 1} sort by a column"
     with _full_screen(screen) as read_key:
         while True:
-            began, found = time.monotonic(), fetch_statistics(target)
+            started, statistics = time.monotonic(), fetch_statistics(target)
             pressed: str | None = ""
             while pressed is not None:
                 width, height = screen.console.size
-                screen.draw([*format_tables(found, sort, width, height - 2), "", help])
-                pressed = read_key(began + REFRESH - time.monotonic())
+                screen.draw([*format_tables(statistics, sort, width, height - 2), "", help])
+                pressed = read_key(started + REFRESH - time.monotonic())
                 if pressed == "q":
                     return
                 if pressed and pressed in "12345":
                     sort = int(pressed) - 1
 
 
-# The figures.
+# Statistics.
 
 
 def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
     """Return the rows of all tables."""
     with target.client() as client:
         members = client.call("members")
-        known = [found["service"] for found in client.call("services")]
+        known = [each["service"] for each in client.call("services")]
         reports = msgspec.convert(client.call("history"), Reports)
     traffic = TrafficSummary(reports, PERIODS[0], {}, is_live=True)
     services, nodes = dict.fromkeys([*known, *traffic.services]), []
@@ -119,40 +119,39 @@ def _row(name: str, series: CallSeries) -> Row:
     return {"name": name, **msgspec.structs.asdict(CallRates(*rates_of(series)))}
 
 
-# The text.
+# Formatting.
 
 
 def format_tables(
-    found: dict[str, Any], sort: int | None, width: int, height: int | None = None
+    statistics: dict[str, Any], sort: int | None, width: int, height: int | None = None
 ) -> list[str]:
     """Return the lines of all tables.
 
     Args:
-        sort: Number of the column by which calls are sorted; 0 is the name. Default: the busiest
-            service and the slowest endpoint come first.
-        height: Longer tables are cut. Default: no limit.
+        sort: The index of the column to sort calls by, where 0 is the name. By default, the busiest
+            services and the slowest endpoints come first.
+        height: If given, the tables are truncated to fit this many lines.
     """
     tables = (
-        ("SERVICE", _sorted(found["services"], 1 if sort is None else sort), CALLS),
-        ("ENDPOINT", _sorted(found["endpoints"], 3 if sort is None else sort), CALLS),
+        ("SERVICE", _sorted(statistics["services"], 1 if sort is None else sort), CALLS),
+        ("ENDPOINT", _sorted(statistics["endpoints"], 3 if sort is None else sort), CALLS),
         (
             "NODE",
-            sorted(found["nodes"], key=lambda row: (row["state"] == "alive", row["name"])),
+            sorted(statistics["nodes"], key=lambda row: (row["state"] == "alive", row["name"])),
             NODES,
         ),
     )
     sizes = [len(rows) for _, rows, _ in tables]
     limit = max(sizes)
     if height is not None:
-        room = (
-            height - 2 * len(tables) + 1 - 2 * bool(found["missing"])
-        )  # Each table has a heading, and a line before the next.
+        # Each table needs a heading, and a blank line separates it from the next.
+        room = height - 2 * len(tables) + 1 - 2 * bool(statistics["missing"])
         limit = next(n for n in count() if n == limit or sum(min(s, n + 1) for s in sizes) > room)
     lines: list[str] = []
     for heading, rows, columns in tables:
         lines += ["", *_table(heading, rows[:limit], columns, width)]
-    if found["missing"]:
-        lines += ["", f"no answer from {', '.join(found['missing'])}"[:width]]
+    if statistics["missing"]:
+        lines += ["", f"no response from {', '.join(statistics['missing'])}"[:width]]
     return lines[1:]
 
 
@@ -167,7 +166,7 @@ def _sorted(rows: Sequence[Row], column: int) -> list[Row]:
 def _table(
     heading: str, rows: Sequence[Row], columns: Sequence[TopColumn], width: int
 ) -> list[str]:
-    """Return a heading and rows that fit. Names are cut, and columns on the right left out."""
+    """Format a table to fit `width`, truncating names and dropping columns from the right."""
     texts = [
         [
             column.heading,
@@ -189,7 +188,7 @@ def _table(
     return lines
 
 
-# The terminal.
+# Terminal handling.
 
 
 @contextmanager
@@ -204,14 +203,14 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
     def key(timeout: float) -> str | None:
         if not select.select([terminal], [], [], max(0.0, timeout))[0]:
             return None
-        # Nothing to read: the terminal was closed.
+        # End of file means that the terminal was closed.
         return os.read(terminal, 1).decode("ascii", "replace") or "q"
 
-    # These signals would otherwise end the process without restoring the terminal.
+    # These signals would otherwise terminate the process without restoring the terminal.
     with signal_handlers({signal.SIGTERM: _exit_on_signal, signal.SIGHUP: _exit_on_signal}):
         try:
             tty.setcbreak(terminal)
-            # A suspended program would leave its screen behind.
+            # Disable Ctrl-Z, because a suspended process would leave the alternate screen active.
             changed = termios.tcgetattr(terminal)
             changed[6][termios.VSUSP] = b"\0"
             termios.tcsetattr(terminal, termios.TCSANOW, changed)

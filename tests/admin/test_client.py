@@ -173,7 +173,9 @@ def test_an_address_without_a_node_is_unavailable() -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         address = f"127.0.0.1:{closed.getsockname()[1]}"
 
-    with pytest.raises(UnavailableError, match=f"no node answers at {address}: Connection refu"):
+    with pytest.raises(
+        UnavailableError, match=f"cannot connect to a node at {address}: Connection refu"
+    ):
         ControlClient(address, cluster="local", timeout=5.0)
 
 

@@ -80,7 +80,7 @@ def own(**changes: Any) -> Damage:
 DAMAGES: dict[str, Damage] = {
     "critical: one more failure among the voters a, b, c": own(voters_may_fail=0),
     "critical: d is dead and has copies": changed("d", state="dead", usage=None),
-    "critical: 7 of 1024 slots": lambda seen: replace(seen, lacking=7),
+    "critical: 7 of 1024 slots": lambda seen: replace(seen, under_replicated=7),
     "critical: b cannot serve: its log": used("b", reason="its log was set aside"),
     "critical: the disk of a is nearly full: 100 MiB": used("a", disk_free=100 * 2.0**20),
     "critical: the service shop is critical on 1 node": lambda seen: replace(

@@ -180,7 +180,7 @@ async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
         ["SERVICE", "CHECK", "NODE", "STATE", "NOTE"],
         ["stock", "database", "a", "critical", "no", "\\x1b[31m", "connection"],
     ]
-    assert (shown.returncode, shown.stderr) == (0, b"no answer from b\n")
+    assert (shown.returncode, shown.stderr) == (0, b"no response from b\n")
     assert [line.split()[0] for line in one.stdout.splitlines()] == [b"SERVICE", b"orders"]
     found = json.loads(data.stdout)
     assert [check["state"] for check in found["checks"]] == ["passing", "critical"]
@@ -203,7 +203,7 @@ async def test_the_exit_code_depends_on_the_error() -> None:
     assert (conflict.returncode, conflict.stdout) == (5, b"")
     assert conflict.stderr == b"microos: expected version 3, found 0\n"
     assert (foreign.returncode, absent.returncode) == (5, 3)
-    assert absent.stderr.startswith(f"microos: no node answers at {unused}".encode())
+    assert absent.stderr.startswith(f"microos: cannot connect to a node at {unused}".encode())
     assert absent.stderr.count(b"\n") == 1
     assert (raised.returncode, taken.returncode, too_big.returncode) == (1, 5, 5)
     assert b"KeyError" in raised.stderr

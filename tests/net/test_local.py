@@ -123,5 +123,7 @@ async def test_a_node_with_a_secret_serves_its_own_user_without_it(
         monkeypatch.setenv("TMPDIR", str(folder / "other"))
         with pytest.raises(UnauthorizedError, match="requires the cluster secret"):
             await trio.to_thread.run_sync(ask, str(address))
-    with pytest.raises(UnavailableError, match=r"no node answers at .*control\.sock: No such file"):
+    with pytest.raises(
+        UnavailableError, match=r"cannot connect to a node at .*control\.sock: No such file"
+    ):
         ask(f"{folder}/")

@@ -443,5 +443,5 @@ def test_microos_alone_shows_the_cluster_or_how_to_start_one(single_node: Proces
     assert problem.startswith(("critical: ", "warning: "))
     assert advice.startswith("  start nodes")
     assert (nothing.returncode, nothing.stderr) == (3, "")
-    assert nothing.stdout.startswith(f"no node answers at {unused}")
+    assert nothing.stdout.startswith(f"cannot connect to a node at {unused}")
     assert "microos-node " in nothing.stdout
