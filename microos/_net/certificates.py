@@ -86,8 +86,8 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
             case ["spiffe:", "", cluster, "control"] if cluster == quote(label, safe=""):
                 return CONTROL
     raise DecryptionError(
-        f"expected a certificate that names one node of cluster {label!r}, "
-        f"found {len(names)} names, or one of another cluster",
+        f"expected a certificate that names one node in cluster {label!r}, "
+        f"got {len(names)} names, or one from another cluster",
         reason="unauthenticated",
     )
 
@@ -121,7 +121,7 @@ def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequenc
         ]
     except (DecryptionError, ValueError) as error:
         raise DecryptionError(
-            "expected a certificate name that is sealed with a key of this cluster, found another",
+            "the certificate's name wasn't encrypted with any of this cluster's keys",
             reason="unauthenticated",
         ) from error
 
@@ -185,7 +185,7 @@ def public_key_of(certificate: bytes) -> bytes:
     if isinstance(key, Ed25519PublicKey):
         return key.public_bytes_raw()
     raise DecryptionError(
-        "expected a certificate with an Ed25519 key, found another", reason="unauthenticated"
+        "the certificate's public key isn't an Ed25519 key", reason="unauthenticated"
     )
 
 
@@ -223,9 +223,7 @@ class MemberKey:
             cipher = _one_time_cipher(shared, sender, self._exchange_public_key())
             return cipher.decrypt(bytes(12), ciphertext[32:], None)
         except (InvalidTag, ValueError) as error:
-            raise DecryptionError(
-                "expected data that is sealed for this node, found other"
-            ) from error
+            raise DecryptionError("the data wasn't encrypted for this node") from error
 
 
 def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:

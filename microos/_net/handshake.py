@@ -208,17 +208,17 @@ class HandshakeConnection:
         while not self._frames:
             data = await self.stream.receive_some(CHUNK)
             if not data:
-                raise trio.BrokenResourceError("the connection ended during the handshake")
+                raise trio.BrokenResourceError("the connection closed during the handshake")
             self._frames.extend(self.reader.feed(data))
             size += len(data)
             if not self._frames and size > MESSAGE_MAX:  # Don't buffer much for an unknown peer.
                 raise RemoteProtocolError(
-                    f"expected a link message, found {size} bytes of another frame"
+                    f"expected a link message, got {size} bytes of another frame"
                 )
         channel, body = self._frames.popleft()
         if channel is not Channel.LINK:
             raise RemoteProtocolError(
-                f"expected a frame on channel LINK, found one on {channel.name}"
+                f"expected a frame on channel LINK, got one on {channel.name}"
             )
         return decode_link_message(body)
 
@@ -250,11 +250,11 @@ async def exchange_hellos(connection: HandshakeConnection, label: int, me: Hello
     await connection.stream.send_all(wire.pack_preface(label) + link_frame(me))
     head = await connection.first_bytes()
     if not head:
-        raise trio.BrokenResourceError("the peer closed the connection without an answer")
+        raise trio.BrokenResourceError("the peer closed the connection without responding")
     unpack_first_bytes(head, label)
     response = await connection.message()
     if not isinstance(response, Hello | Bye):
-        raise RemoteProtocolError(f"expected Hello or Bye, found {type(response).__name__}")
+        raise RemoteProtocolError(f"expected Hello or Bye, got {type(response).__name__}")
     return response
 
 
@@ -266,5 +266,5 @@ def unpack_first_bytes(head: bytes, label: int) -> int:
         RemoteProtocolError: If the bytes aren't a microos preface.
     """
     if len(head) < wire.PREFACE_SIZE:
-        raise RemoteProtocolError(f"expected the preface of microos, found {head!r}")
+        raise RemoteProtocolError(f"expected a microos preface, got {head!r}")
     return wire.unpack_preface(head, label)

@@ -223,7 +223,7 @@ class PeerLink:
                 self.received_bye = True
             case other:
                 raise RemoteProtocolError(
-                    f"expected Probe, Ack or Bye on a link, found {type(other).__name__}"
+                    f"expected LinkProbe, LinkAck or Bye, got {type(other).__name__}"
                 )
         return self.received_bye
 

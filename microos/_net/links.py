@@ -411,10 +411,10 @@ class LinkManager:
         if self.tls_factory is None or (is_control and connection.stream.peer == LOCAL):
             return
         if connection.certified_node is None:
-            raise DecryptionError("expected TLS, found a plain connection", reason="plain")
+            raise DecryptionError("expected TLS, got a plaintext connection", reason="plain")
         if is_control and self.on_admission is not None:
             # Any member can mint a CLI certificate, and could then act as this node.
-            raise DecryptionError("expected commands only on the Unix socket", reason="plain")
+            raise DecryptionError("commands are accepted only on the Unix socket", reason="plain")
 
     async def _respond_to_hello(
         self, connection: HandshakeConnection
@@ -427,7 +427,7 @@ class LinkManager:
         preface = wire.pack_preface(self.label)
         hello = await connection.message()
         if not isinstance(hello, Hello):
-            raise RemoteProtocolError(f"expected Hello, found {type(hello).__name__}")
+            raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
         rejection = self._rejection_reason(hello, connection)
         if rejection and rejection not in MUTUAL_REJECTIONS:
             return None, preface + link_frame(Bye(rejection))
@@ -436,7 +436,7 @@ class LinkManager:
         if isinstance(response, Bye):
             return None, b""  # The dialer was only probing the address.
         if not isinstance(response, UseLink):
-            raise RemoteProtocolError(f"expected Use or Bye, found {type(response).__name__}")
+            raise RemoteProtocolError(f"expected UseLink or Bye, got {type(response).__name__}")
         if rejection or self._leaving:
             return None, link_frame(Bye(rejection or "leave"))
         return self._link(connection, hello, inbound=True), b""
@@ -658,7 +658,7 @@ class LinkManager:
             RemoteProtocolError: If the frame violates the protocol.
         """
         if channel is Channel.CONTROL:
-            raise RemoteProtocolError("expected no frame on channel CONTROL on a link, found one")
+            raise RemoteProtocolError("the CONTROL channel isn't allowed on a link between nodes")
         peer = self._peers.get(link.node_id)
         if peer is not None:
             peer.reset_backoff()

@@ -122,8 +122,8 @@ def private_directory() -> Path:
         if _is_private(directory):
             return directory
     raise PermissionError(
-        f"{_candidates()[-1]} cannot be created, or other users can enter it; "
-        "remove it, or set XDG_RUNTIME_DIR to a folder of this user"
+        f"{_candidates()[-1]} cannot be created or is accessible to other users; "
+        "remove it, or set XDG_RUNTIME_DIR to a private directory"
     )
 
 

@@ -266,7 +266,7 @@ class SystemNetwork:
         try:
             found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except UnicodeError as error:
-            raise OSError(errno.EINVAL, f"expected a host name, found {host!r}") from error
+            raise OSError(errno.EINVAL, f"expected a host name, got {host!r}") from error
         return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in found))
 
 
@@ -284,14 +284,14 @@ async def _connect(sock: socket.socket, to: Address) -> None:
         await trio.lowlevel.wait_writable(sock)
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code != 0:
-            raise OSError(code, f"dialling {to} failed: {os.strerror(code)}") from None
+            raise OSError(code, f"connecting to {to} failed: {os.strerror(code)}") from None
     try:
         is_self_connection = sock.getsockname() == sock.getpeername()
     except OSError as error:
-        raise ConnectionResetError(errno.ECONNRESET, f"{to} accepted and reset") from error
+        raise ConnectionResetError(errno.ECONNRESET, f"{to} reset the connection") from error
     if is_self_connection:
         # TCP simultaneous open: the kernel picked the destination port as our local port.
-        raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens at {to}")
+        raise ConnectionRefusedError(errno.ECONNREFUSED, f"nothing is listening at {to}")
 
 
 @contextmanager
@@ -300,7 +300,7 @@ def _new_socket(address: Address, kind: socket.SocketKind) -> Iterator[socket.so
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     if not _is_usable(address, family):
         raise OSError(
-            errno.EADDRNOTAVAIL, f"expected a numeric address, found {address}; resolve it"
+            errno.EADDRNOTAVAIL, f"expected a numeric address, got {address}; resolve it first"
         )
     sock = socket.socket(family, kind)
     close_in_children(sock, socket.socket.close)

@@ -204,7 +204,7 @@ class OpenSslSession:
         except ssl.SSLWantReadError:
             return None
         except (ssl.SSLError, ValueError) as error:
-            raise RemoteProtocolError(f"expected bytes within TLS, found {error}") from error
+            raise RemoteProtocolError(f"TLS read failed: {error}") from error
         if len(data) < RECORD_SIZE:
             return data
         # OpenSSL returns one record at a time, and a full one is usually followed by more.
@@ -230,7 +230,7 @@ class OpenSslSession:
                 while sent < len(view):
                     sent += self._ssl.write(view[sent:])
         except (ssl.SSLError, ValueError) as error:
-            raise RemoteProtocolError(f"expected a working TLS session, found {error}") from error
+            raise RemoteProtocolError(f"TLS write failed: {error}") from error
 
     def end(self) -> None:
         """Queue a close_notify alert, if possible."""
@@ -248,7 +248,7 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
     """
     if peer.version() != "TLSv1.3" or peer.selected_alpn_protocol() != ALPN:
         raise DecryptionError(
-            f"expected TLS 1.3 and {ALPN}, found {peer.version()} and "
+            f"expected TLS 1.3 and {ALPN}, got {peer.version()} and "
             f"{peer.selected_alpn_protocol()}",
             reason="unauthenticated",
         )
@@ -260,7 +260,7 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
 def _unauthenticated(error: Exception) -> DecryptionError:
     found = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
     return DecryptionError(
-        f"expected a node of this cluster, found {found}; "
+        f"the peer isn't a node in this cluster ({found}); "
         "check that both nodes have the same secret and label",
         reason="unauthenticated",
     )

@@ -71,7 +71,7 @@ async def start_tls(
             await _flush(stream, session)
             data = await stream.receive_some(CHUNK)
             if not data:
-                raise trio.BrokenResourceError("the connection ended during the TLS handshake")
+                raise trio.BrokenResourceError("the connection closed during the TLS handshake")
             session.feed(data)
     except DecryptionError:
         try:
@@ -160,7 +160,7 @@ class TlsStream:
             if not data_in:
                 # EOF without close_notify could be a truncation attack.
                 raise trio.BrokenResourceError(
-                    "the connection ended without a TLS close notification"
+                    "the connection closed without a TLS close_notify alert"
                 )
             self._session.feed(data_in)
         if not waited:  # Let other tasks run even if data is always available.

@@ -150,25 +150,25 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         RemoteProtocolError: If the data isn't a microos packet or is corrupt.
     """
     if len(data) < limits.DATAGRAM_HEADER + limits.DATAGRAM_TRAILER or data[:2] != MAGIC:
-        raise RemoteProtocolError(f"expected a microos datagram, found {len(data)} foreign bytes")
+        raise RemoteProtocolError(f"expected a microos datagram, got {len(data)} foreign bytes")
     _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
-        raise RemoteProtocolError(f"expected protocol version {VERSION}, found {version}")
+        raise RemoteProtocolError(f"expected protocol version {VERSION}, got {version}")
     encrypted = bool(flags & FLAG_ENCRYPTED)
     if not encrypted and _CRC.unpack_from(data, len(data) - 4)[0] != crc32(memoryview(data)[:-4]):
-        raise RemoteProtocolError("expected an intact datagram, found a wrong checksum")
+        raise RemoteProtocolError("datagram checksum mismatch")
     if found != label:
-        raise WrongClusterError(f"expected cluster label {label:08x}, found {found:08x}")
+        raise WrongClusterError(f"expected cluster label {label:08x}, got {found:08x}")
     if encrypted != (key != 0) or sender == 0:
-        raise RemoteProtocolError(f"expected a sealed or plain datagram, found key id {key}")
+        raise RemoteProtocolError(f"invalid datagram header (key ID {key})")
     if keyring is None:
         if encrypted:
             raise DecryptionError(
-                "expected a plain datagram, found a sealed one", reason="encrypted"
+                "expected a plaintext datagram, got an encrypted one", reason="encrypted"
             )
         return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4])
     if not encrypted:
-        raise DecryptionError("expected a sealed datagram, found a plain one", reason="plain")
+        raise DecryptionError("expected an encrypted datagram, got plaintext", reason="plain")
     head, rest = data[: limits.DATAGRAM_HEADER], data[limits.DATAGRAM_HEADER :]
     payload = keyring.decrypt(key, BootId(sender), counter, head, rest)
     return Datagram(BootId(sender), counter, payload, bool(flags & FLAG_CONTACT))
@@ -189,9 +189,9 @@ def unpack_preface(data: bytes, label: int) -> int:
     assert len(data) == PREFACE_SIZE
     magic, version, flags, found = _PREFACE.unpack(data)
     if magic != MAGIC or version != VERSION:
-        raise RemoteProtocolError(f"expected the preface of microos, found {data!r}")
+        raise RemoteProtocolError(f"expected a microos preface, got {data!r}")
     if found != label:
-        raise WrongClusterError(f"expected cluster label {label:08x}, found {found:08x}")
+        raise WrongClusterError(f"expected cluster label {label:08x}, got {found:08x}")
     return int(flags)
 
 
@@ -241,7 +241,7 @@ class FrameReader:
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
             if not 0 < length <= limit:
                 raise RemoteProtocolError(
-                    f"expected a frame of 1..{limit} bytes on channel {number}, found {length}"
+                    f"expected a frame of 1..{limit} bytes on channel {number}, got {length}"
                 )
             end = start + limits.FRAME_HEADER + length
             if size < end:
@@ -249,7 +249,7 @@ class FrameReader:
                 break
             body = data[start + limits.FRAME_HEADER : end]
             if crc32(body, crc32(data[start : start + 8])) != check:
-                raise RemoteProtocolError("expected an intact frame, found a wrong checksum")
+                raise RemoteProtocolError("frame checksum mismatch")
             if channel is not None:
                 frames.append((channel, body))
             start = end
@@ -266,5 +266,5 @@ def _unknown_channel(number: int, flags: int) -> tuple[None, int]:
         RemoteProtocolError: If the frame isn't skippable.
     """
     if not flags & FLAG_SKIPPABLE:
-        raise RemoteProtocolError(f"expected a known channel, found {number}")
+        raise RemoteProtocolError(f"expected a known channel, got {number}")
     return None, limits.FRAME_MAX

@@ -131,7 +131,7 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
         or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(_checksum(content))
     ):
         raise CorruptionError(
-            f"the file {name} ({len(data)} bytes) is damaged: its checksum is wrong; restore the "
+            f"the file {name} ({len(data)} bytes) is corrupt (checksum mismatch); restore the "
             "file, or use an empty data directory to start as a new node",
             file=name,
             offset=0,
@@ -274,7 +274,7 @@ def storage_error(error: OSError, what: str) -> StorageError:
         )
     if isinstance(error, PermissionError):
         return StorageError(
-            f"{error.filename or what}: permission denied; all files of the data directory must "
+            f"{error.filename or what}: permission denied; all files in the data directory must "
             "belong to the user who runs the node (`chown -R`)",
             reason="failed",
             file=what,

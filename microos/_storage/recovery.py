@@ -163,18 +163,16 @@ def _read(
     for name in names:
         header = decode_header(segments[name])
         if header is None or segment_name(header.sequence) != name:
-            raise _corruption_error(name, 0, "the header of a segment")
+            raise _corruption_error(name, 0, "a segment header")
         _check_owner(header, identity, name)
         if previous is not None and header.sequence != previous + 1:
             raise _corruption_error(segment_name(previous + 1), 0, "a segment")
         if previous is not None and header.previous != seal:
-            raise _corruption_error(name, 56, "the check of the seal before it")
+            raise _corruption_error(name, 56, "the CRC of the seal before it")
         contents = read_segment(segments[name], header.salt)
         if contents.damaged is not None or not contents.batches:
             # The first batch is synced before the segment is renamed, so it can't be missing.
-            raise _corruption_error(
-                name, contents.damaged or HEADER_SIZE, "a record as it was written"
-            )
+            raise _corruption_error(name, contents.damaged or HEADER_SIZE, "an intact record")
         seal = _seal_crc(header, contents)
         if name != names[-1] and (seal is None or contents.used > contents.end):
             raise _corruption_error(name, contents.end, "the seal of a full segment")
@@ -186,9 +184,9 @@ def _check_owner(header: SegmentHeader, identity: DirectoryIdentity, name: str) 
     expected = (identity.node_id, identity.cluster.ljust(16, b"\0"), identity.epoch)
     if (header.node, header.cluster, header.epoch) != expected:
         raise StorageError(
-            f"expected the log of node {identity.node_id} in cluster {identity.cluster.hex()} epoch "
-            f"{identity.epoch}, found {name} of node {header.node} in cluster "
-            f"{header.cluster.hex()} epoch {header.epoch}: choose another data directory",
+            f"expected the log of node {identity.node_id} in cluster {identity.cluster.hex()} "
+            f"epoch {identity.epoch}, got {name} of node {header.node} in cluster "
+            f"{header.cluster.hex()} epoch {header.epoch}; choose another data directory",
             reason="foreign",
             file=name,
         )
@@ -221,7 +219,7 @@ class _LogState:
             try:
                 self._record(record, name, batch.start)
             except RemoteProtocolError as error:
-                raise _corruption_error(name, batch.start, "a record that can be read") from error
+                raise _corruption_error(name, batch.start, "a decodable record") from error
 
     def _record(self, record: WalRecord, name: str, offset: int) -> None:
         match record.kind:
@@ -235,7 +233,7 @@ class _LogState:
                 if _decode_seal(record.payload).sequence != self._sequence + 1:
                     raise _corruption_error(name, offset, "the seal of this segment")
             case _:
-                raise _corruption_error(name, offset, "a record of a kind known to this version")
+                raise _corruption_error(name, offset, "a known record kind")
 
     def _append(self, entries: list[RaftEntry], name: str, offset: int) -> None:
         """Append entries, overwriting the log from their first index onward.
@@ -245,11 +243,11 @@ class _LogState:
         """
         first = entries[0].index if entries else 0
         if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:
-            raise _corruption_error(name, offset, "entries without a gap")
+            raise _corruption_error(name, offset, "contiguous entries")
         if self._entries:
             keep = first - self._entries[0].index
             if keep > len(self._entries):
-                raise _corruption_error(name, offset, f"the entry {self._entries[-1].index + 1}")
+                raise _corruption_error(name, offset, f"entry {self._entries[-1].index + 1}")
             del self._entries[max(keep, 0) :]
         self._entries += entries
         highest = max(self._highest[self._sequence], self._entries[-1].index)
@@ -279,7 +277,7 @@ class _LogState:
         covered = mark.index if mark is not None else 0
         first = min(self._highest, default=1)
         if (entries and entries[0].index > covered + 1) or (first > 1 and mark is None):
-            raise _corruption_error(segment_name(max(first - 1, 1)), 0, f"the entry {covered + 1}")
+            raise _corruption_error(segment_name(max(first - 1, 1)), 0, f"entry {covered + 1}")
         if entries and entries[-1].index < covered:
             entries = []
         last = entries[-1].index if entries else covered
@@ -293,8 +291,8 @@ class _LogState:
 
 def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:
     return CorruptionError(
-        f"the log is damaged: expected {expected} in {name} at {offset}, found other bytes; "
-        "nothing was removed; this member must be replaced",
+        f"the log is corrupt: expected {expected} in {name} at {offset}; "
+        "nothing was removed, but this member must be replaced",
         file=name,
         offset=offset,
     )

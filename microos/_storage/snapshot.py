@@ -98,10 +98,10 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
     end = len(data) - TRAILER_SIZE
     head = data[: _HEAD.size]
     if end < HEAD_SIZE or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
-        raise _corruption_error(name, 0, "an intact head")
+        raise _corruption_error(name, 0, "an intact header")
     magic, version, size, _, index, _ = _HEAD.unpack(head)
     if (magic, size) != (MAGIC, HEAD_SIZE):
-        raise _corruption_error(name, 0, "the head of a snapshot")
+        raise _corruption_error(name, 0, "a snapshot header")
     if version != VERSION:
         raise CorruptionError(
             f"{name} has format {version}, but this version of microos reads format {VERSION}; "
@@ -110,13 +110,13 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
         )
     payloads = _payloads(data, name)
     if not payloads:
-        raise _corruption_error(name, end, "the mark of a snapshot")
+        raise _corruption_error(name, end, "a snapshot mark")
     try:
         mark = _decode_mark(payloads[0])
     except RemoteProtocolError as error:
-        raise _corruption_error(name, HEAD_SIZE, "the mark of a snapshot") from error
+        raise _corruption_error(name, HEAD_SIZE, "a snapshot mark") from error
     if mark.index != index:
-        raise _corruption_error(name, HEAD_SIZE, f"the mark of index {index}")
+        raise _corruption_error(name, HEAD_SIZE, f"the mark for index {index}")
     return mark, tuple(payloads[1:])
 
 
@@ -145,7 +145,7 @@ async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
             return await read_file(disk, name)
         except FileNotFoundError as error:
             raise CorruptionError(
-                f"expected the snapshot {name} that the log refers to, found none", file=name
+                f"the log refers to the snapshot {name}, which is missing", file=name
             ) from error
 
 
@@ -159,7 +159,7 @@ async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
     name = snapshot_name(mark)
     found, chunks = decode_snapshot(await read_snapshot_bytes(disk, mark), name)
     if found != mark:
-        raise _corruption_error(name, HEAD_SIZE, "the mark that the log has")
+        raise _corruption_error(name, HEAD_SIZE, "the mark recorded in the log")
     return chunks
 
 
@@ -241,7 +241,7 @@ def _payloads(data: bytes, name: str) -> list[bytes]:
         raise _corruption_error(name, end, f"{count} chunks up to the trailer")
     # The chunk checksums don't cover the padding.
     if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
-        raise _corruption_error(name, end, "the checksum of these chunks")
+        raise _corruption_error(name, end, "a matching file checksum")
     return found
 
 
@@ -257,8 +257,8 @@ def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
 
 def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:
     return CorruptionError(
-        f"the snapshot is damaged: expected {expected} in {name} at {offset}, found other bytes; "
-        "the state must come from another member",
+        f"the snapshot is corrupt: expected {expected} in {name} at {offset}; "
+        "the state must be restored from another member",
         file=name,
         offset=offset,
     )

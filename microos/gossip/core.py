@@ -281,8 +281,8 @@ class Gossip:
         """
         if len(record) > limits.RECORD_MAX:
             raise LimitError(
-                f"the member record has {len(record)} bytes, but at most {limits.RECORD_MAX} "
-                "are allowed; announce fewer or smaller services",
+                f"the member record is {len(record)} bytes, but the limit is {limits.RECORD_MAX}; "
+                "announce fewer or smaller services",
                 reason="size",
             )
         hash = record_hash(record, self._state.signer)
@@ -313,8 +313,7 @@ class Gossip:
             )
         if len(body) > limits.USER_STATE_MAX:
             raise LimitError(
-                f"user state {kind} has {len(body)} bytes, but at most {limits.USER_STATE_MAX} "
-                "are allowed",
+                f"user state {kind} is {len(body)} bytes, but the limit is {limits.USER_STATE_MAX}",
                 reason="size",
             )
         version, old, _ = self._state.me.states.get(kind, (0, None, b""))
@@ -475,7 +474,7 @@ class Gossip:
         assert self._state.me.incarnation <= self._state.reserved
         assert self._state.table.entries[self._state.me.node_id] is self._state.me
         suspects = [
-            e.node_id for e in self._state.table.is_live() if e.state is MemberState.SUSPECT
+            e.node_id for e in self._state.table.live_entries() if e.state is MemberState.SUSPECT
         ]
         assert sorted(suspects) == sorted(self._state.suspicions)
         for node, suspicion in self._state.suspicions.items():
@@ -493,7 +492,8 @@ def _validate_local_member(me: LocalMember) -> None:
     name_size, labels_size = len(me.name.encode()), len(encode(me.labels))
     if not 0 < name_size <= limits.NAME_LENGTH:
         raise LimitError(
-            f"the node name {me.name[:40]!r} has {name_size} bytes; use 1..{limits.NAME_LENGTH}",
+            f"the node name {me.name[:40]!r} is {name_size} bytes long; "
+            f"use 1 to {limits.NAME_LENGTH} bytes",
             reason="size",
         )
     if labels_size > limits.LABEL_LENGTH or len(me.labels) > 64:

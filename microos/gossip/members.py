@@ -304,7 +304,7 @@ class GossipTable:
             self._members = tuple(_view(self.entries[node_id]) for node_id in sorted(self.entries))
         return self._members
 
-    def is_live(self) -> Iterator[MemberEntry]:
+    def live_entries(self) -> Iterator[MemberEntry]:
         """Yield alive and suspect members, including this node, in ring order."""
         for _, node_id in self.ring:
             yield self.entries[node_id]

@@ -92,7 +92,8 @@ class Prober:
         target = self._next_target(monitored)
         if target is None and self.schedule.is_over:
             me = self._state.me
-            self.schedule.refill([e.node_id for e in self._state.table.is_live() if e is not me])
+            live = self._state.table.live_entries()
+            self.schedule.refill([e.node_id for e in live if e is not me])
             target = self._next_target(monitored)
         if target is not None:
             self.probe(self._state.table.entries[target], ProbePurpose.PERIODIC, now)

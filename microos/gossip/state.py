@@ -288,7 +288,7 @@ class GossipState:
         ring = self.table.ring
         if len(ring) <= 4 * count + 4:
             # In a small cluster, random draws would miss usable members (memberlist#350).
-            found = [e for e in self.table.is_live() if e is not self.me and usable(e)]
+            found = [e for e in self.table.live_entries() if e is not self.me and usable(e)]
             return self.random.sample(found, min(count, len(found)))
         picked: dict[NodeId, MemberEntry] = {}
         for _ in range(4 * count + 4):

@@ -5,8 +5,8 @@ that applies wins:
 
 1. A leader that is leaving or no longer eligible transfers leadership, as does a leader that can't
    reach a member which gossip reports as alive.
-2. Live nodes outside the group become learners until `log_replicas` nodes hold the log. The rest are
-   observers, which stream state from a log holder. If nearly all log holders are shutting down,
+2. Live nodes outside the group become learners until `log_replicas` nodes hold the log. The rest
+   are observers, which stream state from a log holder. If nearly all log holders are shutting down,
    observers become learners too.
 3. Learners that have left or been dead for `dead_after` are removed, as are surplus learners.
 4. Voters that have left are replaced or removed immediately, even if only one voter remains. Voters
@@ -225,7 +225,7 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
     room = max(0, view.log_replicas - (len(holding) - len(learners)))
     chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
-    # Stopping nodes still count toward `log_replicas`, so the log could otherwise have nowhere to go.
+    # Stopping nodes still count toward the limit, so the log could otherwise have nowhere to go.
     staying = [node_id for node_id in holding if not _is_stopping(view, node_id)]
     lacking = min(STAYING_HOLDERS_MIN, view.log_replicas) - len(staying)
     if lacking >= 0:

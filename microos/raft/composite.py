@@ -135,7 +135,7 @@ class CompositeMachine:
             RemoteProtocolError: If the entry has the wrong index.
         """
         if entry.index != self.applied + 1:
-            raise RemoteProtocolError(f"expected entry {self.applied + 1}, found {entry.index}")
+            raise RemoteProtocolError(f"expected entry {self.applied + 1}, got {entry.index}")
 
     def apply(self, entry: RaftEntry) -> ApplyResult:
         """Apply the next log entry.
@@ -156,7 +156,7 @@ class CompositeMachine:
         try:
             command = decode_command(entry.data)
         except RemoteProtocolError:
-            result = rejected("RejectedError", "bad_request", "expected a Command")
+            result = rejected("RejectedError", "bad_request", "expected a LogCommand")
             return ApplyResult(entry.index, result=result)
         events: list[tuple[int, object]] = []
         result = self._apply_once(command, stamp, events)
@@ -182,7 +182,7 @@ class CompositeMachine:
             body, OpenSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
         ):
             return rejected(
-                "RejectedError", "bad_request", "expected a command within a session; open one"
+                "RejectedError", "bad_request", "this command requires a session; open one first"
             )
         return self._system(body, stamp, events)
 
@@ -192,15 +192,15 @@ class CompositeMachine:
         if command.machine == SYSTEM:
             body = _system_command(command.body)
             if body is None:
-                return rejected("RejectedError", "bad_request", "expected a command of machine 0")
+                return rejected("RejectedError", "bad_request", "expected a system machine command")
             return self._system(body, stamp, events)
         machine = self._machines.get(command.machine)
         if machine is None:
             return rejected(
                 "RejectedError",
                 "unknown_machine",
-                f"a node does not know state machine {command.machine}, because its version of "
-                "microos is older; upgrade all nodes",
+                f"state machine {command.machine} is unknown to a node that runs an older "
+                "version of microos; upgrade all nodes",
             )
         outcome = machine.apply(SessionId(command.session), command.body, stamp)
         events.extend((command.machine, event) for event in outcome.events)
@@ -287,7 +287,7 @@ class CompositeMachine:
         """
         numbers = {_decode_chunk(chunk).machine for chunk in chunks}
         if SYSTEM in numbers:
-            raise RemoteProtocolError("expected the state of named machines, found that of all")
+            raise RemoteProtocolError("expected a partial snapshot, got a full one")
         before = self.snapshot()
         try:
             self.restore([*self.snapshot(without=numbers), *chunks])
@@ -323,7 +323,7 @@ class CompositeMachine:
         system = _decode_system(joined.get(SYSTEM, b""))
         if system.index != mark.index:
             raise RemoteProtocolError(
-                f"expected the state at entry {mark.index}, found {system.index}"
+                f"expected the state at entry {mark.index}, got {system.index}"
             )
         # A failed `restore` corrupts the state, so do a trial run on fresh instances.
         SessionTable().restore(system.sessions)
@@ -339,15 +339,15 @@ class CompositeMachine:
         for number, found in parts.items():
             if number != SYSTEM and number not in self._machines:
                 raise RemoteProtocolError(
-                    f"expected a snapshot of the machines {list(self._machines)}, found {number}; "
+                    f"expected a snapshot of the machines {list(self._machines)}, got {number}; "
                     "register the same machines on every node"
                 )
             expected = SYSTEM_VERSION if number == SYSTEM else self._machines[number].version
             versions = {chunk.version for chunk in found}
             if versions != {expected}:
                 raise RemoteProtocolError(
-                    f"expected a snapshot of machine {number} in version {expected}, "
-                    f"found {sorted(versions)}"
+                    f"expected version {expected} of the snapshot of machine {number}, "
+                    f"got {sorted(versions)}"
                 )
         return {n: b"".join(chunk.payload for chunk in found) for n, found in parts.items()}
 

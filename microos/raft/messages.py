@@ -247,26 +247,26 @@ def _check_append(message: AppendRequest) -> None:
     index, term = message.previous_index, message.previous_term
     if (index == 0) != (term == 0):
         raise RemoteProtocolError(
-            f"expected index and term both 0 or neither, found {index}/{term}"
+            f"expected index and term to be both 0 or both nonzero, got {index}/{term}"
         )
     for entry in message.entries:
         index = Index(index + 1)
         if entry.index != index or not max(term, 1) <= entry.term <= message.term:
             raise RemoteProtocolError(
-                f"expected entry {index} of a term within {term}..{message.term}, "
-                f"found entry {entry.index} of term {entry.term}"
+                f"expected entry {index} with a term in {term}..{message.term}, "
+                f"got entry {entry.index} with term {entry.term}"
             )
         # A timestamp that goes backward is accepted here and clamped when the entry is applied.
         if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:
             raise RemoteProtocolError(
-                f"expected an entry of time 0..{TIME_MAX} with at most {limits.COMMAND_MAX} bytes, "
-                f"found time {entry.time} and {len(entry.data)} bytes"
+                f"expected an entry with time 0..{TIME_MAX} and up to {limits.COMMAND_MAX} bytes, "
+                f"got time {entry.time} and {len(entry.data)} bytes"
             )
         term = entry.term
         if entry.kind == EntryKind.CONFIGURATION:
             _check_configuration(decode_configuration(entry.data))
         elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY):
-            raise RemoteProtocolError(f"expected an entry of kind 0..2, found {entry.kind}")
+            raise RemoteProtocolError(f"expected an entry of kind 0..2, got {entry.kind}")
 
 
 def check_mark(message: InstallSnapshot) -> None:
@@ -279,8 +279,8 @@ def check_mark(message: InstallSnapshot) -> None:
     )
     if not is_possible:
         raise RemoteProtocolError(
-            f"expected a snapshot of index 1..2^{INDEX_BITS} and term 1..{message.term}, "
-            f"found {mark}"
+            f"expected a snapshot with index 1..2^{INDEX_BITS} and term 1..{message.term}, "
+            f"got {mark}"
         )
     _check_configuration(mark.configuration)
 
@@ -288,7 +288,7 @@ def check_mark(message: InstallSnapshot) -> None:
 def _check_configuration(configuration: Configuration) -> None:
     if not configuration.voters or not is_valid(configuration):
         raise RemoteProtocolError(
-            f"expected a configuration with voters and one role per node, found {configuration}"
+            f"expected a configuration with voters and one role per node, got {configuration}"
         )
 
 

@@ -201,8 +201,8 @@ class SessionTable:
             return rejected(
                 "RejectedError",
                 "answered",
-                f"expected a sequence above {record.acknowledged}, because earlier commands are "
-                f"answered; found {command.sequence}",
+                f"expected a sequence number above {record.acknowledged}, because earlier results "
+                f"have been acknowledged; got {command.sequence}",
             )
         results = record.results.get(command.sequence)
         if results is not None:
@@ -212,8 +212,8 @@ class SessionTable:
             return rejected(
                 "UncertainError",
                 "window",
-                f"expected at most {limits.SESSION_WINDOW} unanswered commands of one session; "
-                "wait for answers",
+                f"the session already has {limits.SESSION_WINDOW} unacknowledged commands; "
+                "wait for their results",
             )
         return None
 
@@ -252,8 +252,8 @@ class SessionTable:
             return CommandRejected(
                 "RejectedError",
                 "bad_request",
-                f"expected a ttl of at most {limits.SESSION_TTL_MAX:g} s, a node and its boot; "
-                f"found a ttl of {command.ttl:g} s",
+                f"expected a node ID, a boot ID and a TTL of at most {limits.SESSION_TTL_MAX:g} s; "
+                f"got a TTL of {command.ttl:g} s",
             ), ()
         ended = [
             self._end(session)
@@ -264,7 +264,7 @@ class SessionTable:
             return CommandRejected(
                 "OverloadedError",
                 "queue_full",
-                f"expected at most {limits.SESSIONS_MAX} sessions; try again once some have ended",
+                f"the limit of {limits.SESSIONS_MAX} sessions has been reached; try again later",
             ), tuple(ended)
         session = SessionId(pack_position(stamp.epoch, stamp.index))
         info = SessionInfo(command.ttl, command.node_id, command.boot)
@@ -313,7 +313,7 @@ class SessionTable:
         """
         order = [session.session for session in frozen]
         if order != sorted(set(order)):
-            raise RemoteProtocolError("expected the sessions of the snapshot in ascending order")
+            raise RemoteProtocolError("expected the snapshot's sessions in ascending order")
         self._sessions.clear()
         self._infos.clear()
         for session in frozen:

@@ -23,7 +23,7 @@ def suspicion(
 
 
 @pytest.mark.parametrize(
-    ("wanted", "base", "ceiling", "elapsed", "remaining"),
+    ("expected", "base", "ceiling", "elapsed", "remaining"),
     [
         (3, 2.0, 30.0, (0, 2, 3, 4, 5, 10), (30.0, 14.0, 4.810, -2.0, -3.0, -8.0)),
         (3, 2.0, 30.0, (0,) * 6, (30.0, 16.0, 7.810, 2.0, 2.0, 2.0)),

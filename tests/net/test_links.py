@@ -86,7 +86,7 @@ async def test_exception_while_writing_ends_only_the_link(
 
     stream = peer.link.stream
     monkeypatch.setattr(stream, "send_nowait" if early else "send_all", fail)
-    monkeypatch.setattr(stream, "sends_at_once", early, raising=False)
+    monkeypatch.setattr(stream, "can_send_nowait", early, raising=False)
     assert a.send(b, b"lost")
     await until(lambda: len(a.losses) == 1)
     await until(lambda: a.send(b, b"by another link"))
@@ -111,7 +111,7 @@ async def test_frame_does_not_wake_the_writer_of_a_free_link(
         return len(data)
 
     monkeypatch.setattr(peer.link.stream, "send_nowait", send, raising=False)
-    monkeypatch.setattr(peer.link.stream, "sends_at_once", True, raising=False)  # Also with TLS.
+    monkeypatch.setattr(peer.link.stream, "can_send_nowait", True, raising=False)  # Also with TLS.
     a.send(b, b"call")
 
     assert len(sent) == 1
@@ -151,7 +151,7 @@ async def test_frames_that_wait_for_the_writer_are_one_write(
     a, b = await _pair(sim)
     (peer,) = a.links._peers.values()
     assert peer.link is not None
-    monkeypatch.setattr(peer.link.stream, "sends_at_once", False, raising=False)
+    monkeypatch.setattr(peer.link.stream, "can_send_nowait", False, raising=False)
     before = sim.rules.segments["a", "b"]
 
     for _ in range(50):

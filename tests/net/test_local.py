@@ -90,7 +90,7 @@ def test_a_folder_that_others_can_enter_is_not_used(runtime: Path) -> None:
     (runtime / local._entry("shop", ADDRESS)).touch()
 
     assert sockets("shop") == []
-    with pytest.raises(OSError, match="other users can enter"):
+    with pytest.raises(OSError, match="is accessible to other users"):
         LocalSocket("shop", ADDRESS, None)
 
 

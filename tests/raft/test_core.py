@@ -659,7 +659,7 @@ def test_a_leader_with_a_stalled_disk_transfers_its_leadership(alone: bool) -> N
 
 def test_a_stalled_leader_without_a_successor_steps_down(monkeypatch: pytest.MonkeyPatch) -> None:
     # Otherwise the quorum check would depose the isolated leader first.
-    monkeypatch.setattr("microos.raft.replication.Replication.quorum_answered", lambda *_: True)
+    monkeypatch.setattr("microos.raft.replication.LogReplication.is_quorum_active", lambda *_: True)
     network = Network("abc")
     leader = network.elect("a")
     network.isolate("a")

@@ -104,7 +104,7 @@ async def test_missing_snapshot_is_damage() -> None:
     disk = MemoryDisk().attach()
     await write_snapshot(disk, MARK, CHUNKS)
 
-    with pytest.raises(CorruptionError, match="found none"):
+    with pytest.raises(CorruptionError, match="which is missing"):
         await read_snapshot(disk, mark_of(10, 3))
 
 

@@ -128,7 +128,7 @@ async def test_an_acceptor_answers_only_after_its_promise_is_on_disk(
         answers.append(body)
         return True
 
-    acceptors.disks[1]._platter.before = before
+    acceptors.disks[1]._memory_disk.before = before
     bootstrapper = acceptors.bootstrappers[1]
     bootstrapper._send = send
     bootstrapper.receive(encode(BootstrapPrepare(PaxosBallot(1, 0), ADDRESSES)), ADDRESSES[0])
