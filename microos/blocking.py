@@ -150,7 +150,7 @@ def __getattr__(name: str) -> Any:
 class LazyNode:
     """A per-process proxy for a `Node`, which opens it on first attribute access.
 
-    Create one with `lazy`. It is thread-safe, and a forked child opens a node of its own.
+    Don't instantiate it; call `lazy`. It is thread-safe, and a forked child opens its own node.
 
     Example:
         >>> shared = microos.blocking.lazy()

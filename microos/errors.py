@@ -60,14 +60,10 @@ __all__ = [
 class MicroosError(Exception):
     """The base class of all microos exceptions.
 
-    Args:
-        message: A human-readable description. Empty by default.
-        reason: A machine-readable code. Defaults to the class's `reason`.
-        facts: Any further details, which are stored in `facts`.
-
     Example:
+        >>> charge = microos.remote("billing.charge", returns=str)
         >>> try:
-        ...     await node.call("billing.charge", timeout=0.1)
+        ...     await node.call(charge, timeout=0.1)
         ... except microos.MicroosError as error:
         ...     print(type(error).__name__, error.reason)
         NoMemberError unknown_service
@@ -95,6 +91,13 @@ class MicroosError(Exception):
         return error
 
     def __init__(self, message: str = "", *, reason: str | None = None, **facts: object) -> None:
+        """Create an error.
+
+        Args:
+            message: A human-readable description. Empty by default.
+            reason: A machine-readable code. Defaults to the class's `reason`.
+            facts: Any further details, which are stored in `facts`.
+        """
         super().__init__(message)
         if reason is not None:
             self.reason = reason
@@ -108,8 +111,9 @@ class UnavailableError(MicroosError):
     `storage`, unless a subclass defines its own.
 
     Example:
+        >>> list_offers = microos.remote("offers.list", returns=list[str])
         >>> try:
-        ...     offers = await node.call("offers.list", timeout=0.1)
+        ...     offers = await node.call(list_offers, timeout=0.1)
         ... except microos.UnavailableError:
         ...     offers = []
         >>> offers
@@ -125,8 +129,9 @@ class NoMemberError(UnavailableError):
     `reason` is `unknown_service` if the service has never been seen, and otherwise `none_usable`.
 
     Example:
+        >>> charge = microos.remote("billing.charge", returns=str)
         >>> try:
-        ...     await node.call("billing.charge", timeout=0.1)
+        ...     await node.call(charge, timeout=0.1)
         ... except microos.NoMemberError as error:
         ...     print(error.reason)
         unknown_service
@@ -156,9 +161,10 @@ class OverloadedError(UnavailableError):
     `reason` is `queue_full`, `pending`, `rate_limit` or `shed`.
 
     Example:
+        >>> recommend = microos.remote("offers.recommend", returns=list[str])
         >>> async def recommendations(user):
         ...     try:
-        ...         return await node.call("offers.recommend", user)
+        ...         return await node.call(recommend, user)
         ...     except microos.OverloadedError:
         ...         return []  # Degrade rather than add to the load.
     """
@@ -172,9 +178,10 @@ class CircuitOpenError(UnavailableError):
     `reason` is always `open`.
 
     Example:
+        >>> estimate = microos.remote("shipping.estimate", returns=str)
         >>> async def shipping_estimate(order):
         ...     try:
-        ...         return await node.call("shipping.estimate", order)
+        ...         return await node.call(estimate, order)
         ...     except microos.CircuitOpenError:
         ...         return "3 to 5 days"
     """
@@ -189,11 +196,13 @@ class UncertainError(MicroosError):
     `interrupted`.
 
     Example:
+        >>> charge = microos.remote("billing.charge", returns=str)
+        >>> status = microos.remote("billing.status", returns=str)
         >>> async def pay(order):
         ...     try:
-        ...         return await node.call("billing.charge", order)
+        ...         return await node.call(charge, order)
         ...     except microos.UncertainError:
-        ...         return await node.call("billing.status", order)  # Don't charge twice.
+        ...         return await node.call(status, order)  # Don't charge twice.
     """
 
     reason = "deadline"
@@ -295,7 +304,7 @@ class RemoteError(MicroosError):
         ...     await node.call(divide, 1, 0)
         ... except microos.RemoteError as error:
         ...     print(error.facts["type"])
-        ZeroDivisionError
+        builtins.ZeroDivisionError
     """
 
     reason = "handler"
@@ -336,9 +345,10 @@ class RemoteProtocolError(ProtocolError):
     """Another node violated the protocol, for example by sending a malformed response.
 
     Example:
+        >>> quote = microos.remote("prices.quote", returns=int)
         >>> async def quote(item):
         ...     try:
-        ...         return await node.call("prices.quote", item)
+        ...         return await node.call(quote, item)
         ...     except microos.RemoteProtocolError as error:
         ...         print(f"prices sent an invalid response: {error}")
     """

@@ -608,16 +608,27 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     gossip: GossipSettings = GossipSettings()
+    """Membership and failure detection."""
     raft: RaftSettings = RaftSettings()
+    """Consensus."""
     config: ConfigSettings = ConfigSettings()
+    """Local configuration sources."""
     sync: SyncSettings = SyncSettings()
+    """Distributed locks and sessions."""
     event: EventSettings = EventSettings()
+    """Durable events."""
     auth: AuthSettings = AuthSettings()
+    """Authentication."""
     rpc: RpcSettings = RpcSettings()
+    """Remote procedure calls."""
     shutdown: ShutdownSettings = ShutdownSettings()
+    """Graceful shutdown."""
     ring: RingSettings = RingSettings()
+    """Key placement."""
     kv: KvSettings = KvSettings()
+    """The key-value store."""
     trace: TraceSettings = TraceSettings()
+    """Distributed tracing."""
 
     def __post_init__(self) -> None:
         plain, sections = split_by_section(_convert_all(flatten(asdict(self), "")))
@@ -960,8 +971,8 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         size = len(text.encode("utf-8", "surrogatepass"))
         if not (least <= size <= limit and text.isprintable() and text == text.strip()):
             yield (
-                f"{name}: expected {least}..{limit} bytes of printable characters without leading or "
-                f"trailing spaces, got {text!r}"
+                f"{name}: expected {least}..{limit} bytes of printable characters without leading "
+                f"or trailing spaces, got {text!r}"
             )
     if settings.ring.zone and not all(settings.ring.zone.split("/")):
         yield (
@@ -990,7 +1001,7 @@ def _validate_node(settings: Settings) -> Iterator[str]:
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
         yield "bootstrap: `join` requires seeds to find the cluster; set seeds"
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
-        yield "raft.observer: an observer needs other nodes to follow; set seeds and remove data_dir"
+        yield "raft.observer: an observer needs nodes to follow; set seeds and remove data_dir"
     if settings.bootstrap == "tokens" and settings.seeds:
         yield "bootstrap: `tokens` creates a new cluster, which has no seeds; remove the seeds"
     if settings.join_token is not None:

@@ -97,7 +97,7 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
             Settings.load(None, {}, bind=bind, advertise=address, **open_node)
     for wrong in ("10.0.0.5", "0.0.0.0:1", "example.com:80", ":1"):
         (fault,) = faults(advertise=wrong)
-        assert f"found {wrong!r}; write it as 10.0.0.5:7946" in fault
+        assert f"got {wrong!r}; use the form 10.0.0.5:7946" in fault
 
 
 def test_environment_supports_every_kind_of_setting() -> None:
@@ -144,7 +144,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
     assert caught.value.errors == (
         f"nmae ({file}): no such setting; did you mean name?",
         f"raft ({file}): expected a section [raft], got 1",
-        f"gossip.probe_interval ({file}): expected a number above 0, got 'often'",
+        f"gossip.probe_interval ({file}): expected a number > 0, got 'often'",
         "raft.voters (MICROOS_RAFT__VOTERS): expected a whole number, got 'x'",
         "bootstrap (argument): expected one of seeds, solo, join, tokens, got 'maybe'",
         "preset (argument): expected one of local, lan, wan, got []",
@@ -159,26 +159,29 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"raft": {"dead_after": 1.0}}, "raft.dead_after: expected at least 10 times"),
         ({"raft": {"voters": 2}}, "raft.voters: expected 0, 1, 3 or 5, got 2"),
         ({"ring": {"batch_window": 3.0}}, "ring.batch_window: expected at most"),
-        ({"ring": {"weight": 17}}, "ring.weight (argument): expected a whole number from 1 up"),
+        ({"ring": {"weight": 17}}, "ring.weight (argument): expected an integer >= 1 and <= 16"),
         ({"ring": {"zone": "z" * 129}}, "ring.zone: expected 0..128 bytes"),
         ({"ring": {"zone": "eu/"}}, "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a'"),
         ({"trace": {"sample": 1.5}}, "trace.sample (argument): expected a num"),
         ({"sync": {"ttl": 0.1}}, "sync.ttl: expected at least twice"),
         ({"sync": {"command_ttl": 0.1}}, "sync.command_ttl: expected at least twice"),
-        ({"sync": {"wait": float("nan")}}, "sync.wait (argument): expected a number from 0"),
+        ({"sync": {"wait": float("nan")}}, "sync.wait (argument): expected a number >= 0"),
         ({"gossip": {"probe_timeout_max": 0.5}}, "gossip.probe_timeout_max: expected below"),
         ({"gossip": {"probe_timeout_min": 0.3}}, "gossip.probe_timeout_min: expected at most"),
         ({"gossip": {"eager_delay": 1.0}}, "gossip.eager_delay: expected at most"),
-        ({"gossip": {"datagram_size": 500}}, "gossip.datagram_size (argument): expected a wh"),
-        ({"name": "a\nb"}, "name: expected 0..128 bytes of printable text"),
+        (
+            {"gossip": {"datagram_size": 500}},
+            "gossip.datagram_size (argument): expected an integer",
+        ),
+        ({"name": "a\nb"}, "name: expected 0..128 bytes of printable characters"),
         ({"name": "é" * 65}, "name: expected 0..128 bytes"),
         ({"cluster": ""}, "cluster: expected 1..255 bytes"),
         ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got '127.0.0.1'"),
         ({"seeds": ["127.0.0.1:0"]}, "seeds: expected the port a node listens on"),
         ({"seeds": ["a:1", "a:1"]}, "seeds: expected each address once, got 'a:1' 2 times"),
         ({"seeds": [f"a:{n}" for n in range(1, 66)]}, "seeds: expected at most 64, got 65"),
-        ({"bootstrap": "join"}, "bootstrap: join needs seeds to find a cluster by, got none"),
-        ({"data_dir": 3}, "data_dir (argument): expected a path or nothing, got 3"),
+        ({"bootstrap": "join"}, "bootstrap: `join` requires seeds to find the cluster"),
+        ({"data_dir": 3}, "data_dir (argument): expected a path or None, got 3"),
     ],
 )
 def test_invalid_settings_are_reported_with_their_name(
@@ -192,10 +195,10 @@ def test_invalid_settings_are_reported_with_their_name(
 
 def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
     assert faults(bind="10.0.0.5:7946") == (
-        "bind: binding 10.0.0.5 for other machines needs a cluster secret, got no secret; "
-        "make one with `microos keygen` and give it to every node as MICROOS_SECRET, "
+        "bind: listening on the non-loopback address 10.0.0.5 requires a cluster secret; "
+        "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
         "or bind 127.0.0.1",
-        "cluster: binding 10.0.0.5 for other machines needs a separate cluster label, "
+        "cluster: listening on the non-loopback address 10.0.0.5 requires a cluster label, "
         "found the default 'local'; set cluster",
     )
     assert len(faults(bind="example.org:1", cluster="shop")) == 1
@@ -236,10 +239,10 @@ def test_secret_is_not_shown() -> None:
 
     assert chosen.secret == KEY
     assert KEY not in repr(chosen) + chosen.explain()
-    assert "# secret is set, and hidden" in chosen.explain()
+    assert "# secret is set (redacted)" in chosen.explain()
     with pytest.raises(SettingsError) as caught:
         Settings(secret=KEY.encode()).validate()  # type: ignore[arg-type]
-    assert str(caught.value) == "secret: expected a text or nothing, got something else"
+    assert str(caught.value) == "secret: expected a string or None, got something else"
     assert Settings.load(None, {"MICROOS_SECRET": ""}).secret is None
 
 
@@ -315,7 +318,7 @@ def test_empty_section_changes_nothing_but_must_exist() -> None:
 def test_relations_between_settings_are_checked_only_by_validate() -> None:
     step = Settings.lan(bind="10.0.0.5:7946")
 
-    with pytest.raises(SettingsError, match="found no secret"):
+    with pytest.raises(SettingsError, match="requires a cluster secret"):
         step.validate()
     step.replace(secret=KEY, cluster="shop").validate()
 

@@ -235,7 +235,7 @@ def _collect_descriptions(of: type) -> dict[str, str]:
     found = dict(field_docstrings(of))
     for name, kind in get_type_hints(of).items():
         if is_section(kind):
-            found[name] = inspect.cleandoc(kind.__doc__ or "")
+            found[name] = inspect.cleandoc(kind.__doc__ or "").partition("\n\nExample:")[0]
             found |= {f"{name}.{field}": text for field, text in field_docstrings(kind)}
     return found
 

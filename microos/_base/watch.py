@@ -82,18 +82,19 @@ class WatchRegistry:
 class Watch(ClosableIterator[T]):
     """An async iterator that yields the current value of something, and then each new value.
 
-    Methods such as `Config.watch` return one. A slow reader skips intermediate values but always
-    receives the latest. Cancelling a task that is waiting for a value leaves the watch usable. Use
-    it as an async context manager to release it promptly; otherwise it is released when it is
-    garbage collected.
+    Don't instantiate it; methods such as `Config.watch` return one. A slow reader skips
+    intermediate values but always receives the latest.
+
+    Cancelling a task that is waiting for a value leaves the watch usable. Use it as an async
+    context manager to release it promptly; otherwise it is released when it is garbage collected.
 
     Example:
         >>> await node.config.set("orders.limit", 10)
         1
         >>> async with node.config.watch("orders.limit") as limits:
-        ...     print(await anext(limits))
+        ...     print((await anext(limits)).value)
         ...     _ = await node.config.set("orders.limit", 20)
-        ...     print(await anext(limits))
+        ...     print((await anext(limits)).value)
         10
         20
     """

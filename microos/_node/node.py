@@ -299,10 +299,9 @@ class Node(Handle):
         Cancelling the call also cancels its handler, which may already have had side effects.
 
         Args:
-            callee: A handler declared with `Service.rpc`, a stub from `microos.remote`, or an
-                endpoint name such as `"stock.take"`.
-            arguments: The handler's positional arguments. Type checkers verify them unless `callee`
-                is a stub or a name. One of them may be an async iterator, whose items are streamed
+            callee: A handler declared with `Service.rpc`, or a stub from `microos.remote`.
+            arguments: The handler's positional arguments, which type checkers verify unless
+                `callee` is a stub. One of them may be an async iterator, whose items are streamed
                 as the handler reads them.
             timeout: The total number of seconds for all attempts. Defaults to the endpoint's
                 timeout, or else to `rpc.timeout`; streaming calls have no limit by default. Inside
@@ -445,7 +444,7 @@ class Node(Handle):
             ...     await node.publish("order.placed", "o-1")
             ...     await anext(messages)
             1
-            'o-1'
+            Message(topic='order.placed', value='o-1')
         """
         return self._messages.subscribe(*patterns, type=type, group=group)
 
@@ -542,8 +541,8 @@ class Node(Handle):
         """Decommission this node, as `microos leave` does. Exit the node's block afterward.
 
         Exiting the block without this call merely stops the node, and a stopped voter with a data
-        directory keeps its Raft vote until `raft.dead_after` has passed. Cancellation doesn't undo
-        the departure once it has started.
+        directory keeps its Raft vote until `raft.dead_after` has passed. If the call is
+        cancelled, the node may already be draining, so you should still exit the block.
 
         Raises:
             ShutdownError: If the node left without handing over all of its data.

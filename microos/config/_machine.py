@@ -309,8 +309,8 @@ def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any
         if not isinstance(parent, dict) or is_tag(parent):
             upper = ".".join(path[:depth])
             raise RejectedError(
-                f"config {upper!r} is {_describe_type(parent)}, so {'.'.join(path)!r} cannot be set; "
-                f"set {upper!r} to a map first"
+                f"config {upper!r} is {_describe_type(parent)}, so {'.'.join(path)!r} cannot be "
+                f"set; set {upper!r} to a map first"
             )
         mark_as_set(parent, field)
         if depth == len(path) - 1:

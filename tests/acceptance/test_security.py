@@ -346,7 +346,7 @@ def test_no_key_is_built_in() -> None:
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7946", "10.0.0.5:7946", "[::]:7946"])
 def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: str) -> None:
-    with pytest.raises(SettingsError, match="for other machines needs a cluster secret"):
+    with pytest.raises(SettingsError, match="non-loopback address .* requires a cluster secret"):
         Settings.load(None, {}, bind=bind, cluster="shop")
 
     Settings.load(None, {}, bind=bind, cluster="shop", secret=A, advertise="10.0.0.5:0")
@@ -372,7 +372,7 @@ def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
     ended = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
 
     assert ended.returncode == 2
-    assert "for other machines needs a cluster secret, found no secret" in ended.stderr
+    assert "requires a cluster secret; generate one with" in ended.stderr
 
 
 @pytest.mark.proc

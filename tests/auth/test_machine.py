@@ -398,4 +398,4 @@ def test_logins_do_not_remove_other_changes_from_the_audit(monkeypatch: pytest.M
     assert len(list(log.machine.login_audit)) == 5
     for mode in ("off", "enforce") * 4:
         log.do(SetPolicyMode(ABOUT, mode))
-    assert [record.action for record in log.machine.audit] == ["set mode of the rules"] * 5
+    assert [record.action for record in log.machine.audit] == ["set policy mode"] * 5

@@ -109,7 +109,7 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "not valid yet": ("not valid yet", lambda issuer: issuer.signed(nbf=NOW + 31)),
     "issued in the future": ("not valid yet", lambda issuer: issuer.signed(iat=NOW + 31)),
     "expired": ("expired", lambda issuer: issuer.signed(exp=NOW - 30)),
-    "never ends": ("claims are wrong", lambda issuer: issuer.signed(exp=None)),
+    "never ends": ("claims are malformed", lambda issuer: issuer.signed(exp=None)),
     "deleted account": ("changed or deleted", lambda issuer: issuer.signed(sub="bob", rev=-1)),
     "too long": ("more than 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
 }

@@ -140,7 +140,7 @@ async def test_a_change_cannot_damage_a_secret_or_store_it_in_clear(app: App) ->
     await config.set("db", {"user": "ann"})
     await config.set("db.password", {"text": "hunter2"}, secret=True)
 
-    with pytest.raises(RejectedError, match="stands for a hidden secret"):
+    with pytest.raises(RejectedError, match="placeholder for a masked secret"):
         await config.set("db", {**config.history("db")[0].value, "user": "bob"})
     read = config.get("db")
     for path, value, is_secret in (
@@ -184,5 +184,5 @@ async def test_invalid_arguments_are_rejected(app: App) -> None:
             await operation(timeout=wrong)
     with pytest.raises(TypeError, match="if_version must be an int as returned by `set`"):
         await config.set("a", 1, if_version=wrong)
-    with pytest.raises(LimitError, match=r"no empty part, found 'a\.\.b'; write names joined"):
+    with pytest.raises(LimitError, match=r"no empty part, got 'a\.\.b'; use dot-separated names"):
         config.get("a..b")

@@ -57,7 +57,7 @@ def test_a_node_reads_its_secret_from_a_file_and_does_not_print_it(
     main(["--secret-file", secret_file(tmp_path), "--print-settings"])
 
     shown = capsys.readouterr().out
-    assert "# secret is set, and hidden" in shown
+    assert "# secret is set (redacted)" in shown
     assert format_key(A) not in shown
 
 

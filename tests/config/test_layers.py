@@ -179,7 +179,7 @@ async def test_a_secret_is_in_clear_only_for_applications_with_the_cluster_secre
     assert "hunter2" not in repr(seen)
     assert b"hunter2" not in config._machine.snapshot()
     assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="encrypted"))
-    with pytest.raises(RejectedError, match="would store in clear"):
+    with pytest.raises(RejectedError, match="would store as plaintext"):
         await config.value("db", dict[str, Any]).update(lambda value: value)
     await config.delete("db.password")
     await config.rollback("db", 2)

@@ -197,7 +197,7 @@ def test_a_value_nested_to_the_limit_is_stored() -> None:
         (5, "a number"),
         (0.5, "a number"),
         (True, "a boolean"),
-        ("x", "a text"),
+        ("x", "a string"),
         (b"x", "a byte string"),
         ([1], "a list"),
     ],

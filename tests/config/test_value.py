@@ -103,7 +103,7 @@ async def test_a_value_that_was_set_comes_back(
 @pytest.mark.parametrize(
     ("of", "value", "found"),
     [
-        (Limits, None, "expected Limits, found None"),
+        (Limits, None, "expected Limits, got None"),
         (Limits, Limits("3"), "invalid Limits: Expected `int`, got `str`"),  # type: ignore[arg-type]
         (int | None, "3", r"expected int \| None, found str"),
         (Any, object(), "cannot encode the value: object objects"),

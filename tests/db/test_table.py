@@ -87,7 +87,7 @@ def test_the_fields_of_a_type_with_single_values_are_indexed(of: Any, fields: st
 async def test_wrong_ids_and_values_are_refused_before_a_call() -> None:
     table = Table[Any]("cities", Plain, lambda *call: pytest.fail("it was called"), cast(Any, None))
 
-    with pytest.raises(TypeError, match="table 'cities', record 'a': expected Plain, found dict"):
+    with pytest.raises(TypeError, match="table 'cities', record 'a': expected Plain, got dict"):
         await table.put("a", {"city": 1})
     with pytest.raises(LimitError, match="at most 1048576 are allowed"):
         await table.put("a", {"city": "x" * (1 << 20)})

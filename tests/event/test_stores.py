@@ -431,12 +431,12 @@ async def test_node_is_not_ready_before_its_subscribers_have_joined() -> None:
 
     settings = Settings.local(event={"backend": f"redis://127.0.0.1:{free_port()}"})
     async with microos.open(mailer, settings=settings) as node:
-        with pytest.raises(NoQuorumError, match=r"mailer\.mail has not joined its group"):
+        with pytest.raises(NoQuorumError, match=r"mailer\.mail has not joined its consumer group"):
             await node.wait_ready(timeout=1.0)
 
 
 def test_settings_of_the_backend_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(SettingsError, match="expected a text"):
+    with pytest.raises(SettingsError, match="expected a string"):
         Settings.local(event={"backend": "http://me:hunter2@host"})
     settings = Settings.local(event={"backend": "redis://me:hunter2@host:port"})
     monkeypatch.setitem(sys.modules, "redis", None)

@@ -65,7 +65,7 @@ async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> No
     await things.delete("k")
     assert not await things.exists("k")
 
-    with pytest.raises(TypeError, match="bucket 'things', key 'k': expected int, found str"):
+    with pytest.raises(TypeError, match="bucket 'things', key 'k': expected int, got str"):
         await things.put("k", "text")
     with pytest.raises(RejectedError, match="the stored value is not a valid int"):
         await make("others", int).get("k")

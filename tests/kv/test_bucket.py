@@ -185,15 +185,15 @@ FITTING: list[tuple[Any, object]] = [
     (Annotated[int, msgspec.Meta(ge=0)], 0),
 ]
 UNFIT: list[tuple[Any, object, str]] = [
-    (list, None, "expected list, found None (if it comes from a function given to `update`"),
-    (int, "3", "expected int, found str: "),
-    (int, True, "expected int, found bool: "),
-    (str, b"a", "expected str, found bytes: "),
+    (list, None, "expected list, got None (if it comes from a function given to `update`"),
+    (int, "3", "expected int, got str: "),
+    (int, True, "expected int, got bool: "),
+    (str, b"a", "expected str, got bytes: "),
     (Cart, Cart((1,)), "invalid Cart: "),  # type: ignore[arg-type]
     (Order, Order("1"), "invalid Order: "),  # type: ignore[arg-type]
-    (Named, {"name": 1}, "expected Named, found dict: "),
-    (Paid, Refused("stolen"), "expected Paid, found Refused: "),
-    (list[int], ["1"], "expected list[int], found list: "),
+    (Named, {"name": 1}, "expected Named, got dict: "),
+    (Paid, Refused("stolen"), "expected Paid, got Refused: "),
+    (list[int], ["1"], "expected list[int], got list: "),
     (Annotated[int, msgspec.Meta(ge=0)], -1, "invalid int: Expected `int` >= 0"),
     (Any, object(), "object objects cannot be encoded"),
     (Any, 2**70, "does not fit into 64 bits"),

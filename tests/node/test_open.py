@@ -48,7 +48,7 @@ def test_seeds_given_to_open_satisfy_a_setting_from_the_environment(
     ],
 )
 def test_an_argument_that_is_not_a_service_is_refused(argument: object, found: str) -> None:
-    with pytest.raises(TypeError, match=f"expects services, found a value of type {found}; "):
+    with pytest.raises(TypeError, match=f"expected services, got a value of type {found}; "):
         microos.open(cast(Any, argument))
 
 
@@ -57,7 +57,7 @@ def test_a_node_under_asyncio_names_trio() -> None:
         async with microos.open(settings=microos.Settings.local()):
             pass
 
-    with pytest.raises(RuntimeError, match=r"start the program with trio\.run"):
+    with pytest.raises(RuntimeError, match=r"start the application with trio\.run"):
         asyncio.run(main())
 
 
@@ -97,7 +97,7 @@ def test_programs_are_told_about_values_of_the_wrong_type() -> None:
             node.config.value("limit", int)
             for name, faults in (("limit", 1), ("limit@billing", 1), ("limit@other", 0)):
                 assert len(await node.config.check(name, "many")) == faults
-            with pytest.raises(TypeError, match=r"topic 'order\.placed': expected int, found str"):
+            with pytest.raises(TypeError, match=r"topic 'order\.placed': expected int, got str"):
                 await node.event.topic("order.placed", int).publish("o-1")  # type: ignore[arg-type]
 
     trio.run(main)
