@@ -69,12 +69,12 @@ per line.
 
 | exit code of `microos` | meaning |
 |---|---|
-| 0 | Done. |
-| 1 | Any other error. |
-| 2 | Wrong usage or settings. |
-| 3 | Unavailable: nothing happened, it is safe to try again. |
-| 4 | Uncertain: the change may have happened. |
-| 5 | Rejected: trying again will not help. |
+| 0 | Success. |
+| 1 | The requested key or other item wasn't found, or any other error. |
+| 2 | Invalid usage or settings. |
+| 3 | Unavailable: nothing was changed, so it is safe to retry. |
+| 4 | Uncertain: the change may have been applied. |
+| 5 | Rejected: retrying won't help. |
 
 `microos completion` lets your shell complete commands, options and names. These options belong to
 all commands that ask a node:

@@ -295,8 +295,8 @@ def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
 def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     if snapshot.loss is not None:
         yield _warning(
-            f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all replicas of "
-            f"{snapshot.loss.slots} of the {SLOTS} slots had stopped",
+            f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all "
+            f"replicas of {snapshot.loss.slots} of the {SLOTS} slots had stopped",
             "rewrite the missing keys; to prevent this, keep important data in a bucket with "
             "`durable=True`, and restart nodes one at a time, waiting until each is ready",
         )

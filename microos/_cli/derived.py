@@ -285,5 +285,6 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
         else:
             excerpt, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
         raise click.UsageError(
-            f"{name} is not JSON: {excerpt} ({error}). To pass a string, write {quoted} or add --text."
+            f"{name} is not JSON: {excerpt} ({error}). To pass a string, write {quoted} or add "
+            "--text."
         ) from error

@@ -106,7 +106,9 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
     if report.unconfirmed:
         yield f"Its last {report.unconfirmed} entries are kept, although they may be uncommitted."
     for entry in report.skipped:
-        yield f"Skipping entry {entry.index} ({entry.machine}), which can't be applied: {entry.reason}"
+        yield (
+            f"Entry {entry.index} ({entry.machine}) can't be applied and is skipped: {entry.reason}"
+        )
     yield "Recovering from this node may lose:"
     yield "- changes to config, accounts, policy, events and durable buckets after that index"
     yield "- in-memory values whose replicas were all on lost nodes or on this one"

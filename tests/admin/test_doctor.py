@@ -79,31 +79,31 @@ def own(**changes: Any) -> Damage:
 
 DAMAGES: dict[str, Damage] = {
     "critical: one more failure among the voters a, b, c": own(voters_may_fail=0),
-    "critical: d is dead and has copies": changed("d", state="dead", usage=None),
+    "critical: d is dead and still owns": changed("d", state="dead", usage=None),
     "critical: 7 of 1024 slots": lambda seen: replace(seen, under_replicated=7),
-    "critical: b cannot serve: its log": used("b", reason="its log was set aside"),
-    "critical: the disk of a is nearly full: 100 MiB": used("a", disk_free=100 * 2.0**20),
-    "critical: the service shop is critical on 1 node": lambda seen: replace(
+    "critical: b is not ready: its log": used("b", reason="its log was set aside"),
+    "critical: the disk on a is nearly full: 100 MiB": used("a", disk_free=100 * 2.0**20),
+    "critical: service shop is critical on 1 node": lambda seen: replace(
         seen, services=(ServiceHealth("shop", "critical", 2, 0, 1),)
     ),
-    "warning: the disk of c is nearly full: 400 MiB": used("c", disk_free=400 * 2.0**20),
-    "warning: the clock of b is 3.0 s behind": changed("b", ahead=-3.0),
-    "warning: the connection between b and c fails": used("c", unheard=("b",)),
+    "warning: the disk on c is nearly full: 400 MiB": used("c", disk_free=400 * 2.0**20),
+    "warning: the clock on b is 3.0 s behind": changed("b", ahead=-3.0),
+    "warning: b and c can't reach each other": used("c", unheard=("b",)),
     "warning: z (host-z:1) has the same label": own(other_clusters=("z (host-z:1)",)),
-    "warning: new features are refused, because c": own(
+    "warning: new features are disabled, because an older version of microos is running on c": own(
         version_held_by=("c",), cluster_version=CLUSTER_VERSION - 1
     ),
-    "warning: a has opened 900 of at most 1024": used("a", open_files=900),
-    "warning: the store is nearly full: a uses 95%": lambda seen: replace(seen, memory=0.95),
+    "warning: a has 900 open files, close to its limit of 1024": used("a", open_files=900),
+    "warning: the KV store is nearly full: a is at 95%": lambda seen: replace(seen, memory=0.95),
     "warning: shop has started 7 times in the last 10 minutes": lambda seen: replace(
         seen, starts={"shop": 7}
     ),
-    "warning: c has logged: node.threads_stuck threads=40": lambda seen: replace(
+    "warning: c logged: node.threads_stuck threads=40": lambda seen: replace(
         seen,
         logged=(Line(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}, node="c"),),
     ),
-    "warning: the group mailer is 5000": group(lag=5000),
-    "warning: the group mailer fails to handle 1 event": group(failing=1),
+    "warning: consumer group mailer has a lag of 5000": group(lag=5000),
+    "warning: consumer group mailer is failing to handle 1 event": group(failing=1),
 }
 
 
@@ -180,7 +180,7 @@ def test_the_placement_of_voters_is_checked() -> None:
 
 @pytest.mark.parametrize(
     ("free", "advice"),
-    [(0.0, "free disk space on b"), (9 * GIB, "repair the disk of b and restart the node")],
+    [(0.0, "free disk space on b"), (9 * GIB, "repair the disk on b and restart the node")],
 )
 def test_a_voter_that_cannot_write_needs_no_start(free: float, advice: str) -> None:
     usage = replace(USAGE, disk_free=free, reason="input/output error")
@@ -188,7 +188,7 @@ def test_a_voter_that_cannot_write_needs_no_start(free: float, advice: str) -> N
 
     found = diagnose(broken(own(voters_may_fail=0)(HEALTHY)))
 
-    assert found[0].advice == f"{advice}, and stop no other one"
+    assert found[0].advice == f"{advice}, and don't stop any other voter"
     assert found[1].problem == "b cannot write to its disk: input/output error"
     assert found[1].advice == advice
 
@@ -198,8 +198,10 @@ def test_the_missing_voter_is_named() -> None:
 
     found = diagnose(seen)[0]
 
-    assert found.problem.endswith("stops config, locks and events, because c cannot be reached")
-    assert found.advice == "start c, and stop no other one"
+    assert found.problem.endswith(
+        "would stop config changes, locks and events, because c cannot be reached"
+    )
+    assert found.advice == "start c, and don't stop any other voter"
 
 
 def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
@@ -208,13 +210,13 @@ def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
         own(version_held_by=("d",), cluster_version=CLUSTER_VERSION - 1),
     )
 
-    assert found.problem == "d is dead and has copies of keys"
+    assert found.problem == "d is dead and still owns replicas"
 
 
 def test_the_asked_node_may_have_the_wrong_clock() -> None:
     found = only_finding(*(changed(name, ahead=-9.0) for name in "bcd"))
 
-    assert found.problem == "the clock of a is 9.0 s ahead of the others"
+    assert found.problem == "the clock on a is 9.0 s ahead of the others"
 
 
 @pytest.mark.sim
@@ -241,9 +243,9 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
         cluster.disk(four, full=True)
         await cluster.sleep(15.0)
         assert await problems() == [
-            f"the disk of n{four} is nearly full: 0 MiB are free",
-            f"the clock of n{three} is 5.0 s ahead of the others",
-            f"the connection between n{one} and n{two} fails, but others reach both",
+            f"the disk on n{four} is nearly full: 0 MiB free",
+            f"the clock on n{three} is 5.0 s ahead of the others",
+            f"n{one} and n{two} can't reach each other, although other nodes can reach both",
         ]
 
         cluster.shift_wall_clock(three, -5.0)
@@ -254,7 +256,7 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
 
         cluster.crash(four)
         await cluster.sleep(3.0)
-        assert f"n{four} is dead and has copies of keys" in await problems()
+        assert f"n{four} is dead and still owns replicas" in await problems()
 
     run_cluster(scenario, 5, seed=18)
 

@@ -60,7 +60,7 @@ async def test_every_command_prints_json() -> None:
             "config list",
             "config get orders.limits",
             "config get name --latest",
-            "config delete name",
+            "config delete name --yes",
             "config watch orders.limits --count 1",
             "members",
             "status",
@@ -71,15 +71,15 @@ async def test_every_command_prints_json() -> None:
             "kv put carts ann [1] --ttl 9 --if-absent",
             "kv put carts bob --text 7 --one",
             "kv get carts ann",
-            "kv get carts nobody",
-            "kv delete carts ann --if-version 1267650600228229401496703205377",
+            "kv delete carts ann --if-version 1267650600228229401496703205377 --yes",
             "ring show --slots",
             "ring force-remove b --yes",
-            "leave",
+            "leave --yes",
         ):
             ended = await ask(*line.split(), "--json")
             assert (ended.returncode, ended.stderr) == (0, b""), line
             printed.append(json.loads(ended.stdout))
+        absent = await ask("kv", "get", "carts", "nobody", "--json")
 
     assert printed[:3] == [
         {"path": "orders.limits", "version": 1},
@@ -92,7 +92,7 @@ async def test_every_command_prints_json() -> None:
     assert printed[5] == {"path": "name", "value": "other", "version": 2, **known}
     assert printed[7] == printed[4]
     members, status, services, instances, changes = printed[8:13]
-    called, put, _, got, nothing, gone = printed[13:19]
+    called, put, _, got, gone = printed[13:18]
     assert [(m["name"], m["state"], m["address"]) for m in members] == [
         ("a", "alive", "127.0.0.1:7946"),
         ("b", "dead", "127.0.0.1:7946"),
@@ -112,9 +112,10 @@ async def test_every_command_prints_json() -> None:
     version = str((1 << 100) + 1)
     assert put == gone | {"version": version}
     assert got == {"bucket": "carts", "key": "ann", "value": [1], "version": version, "expires": 9}
-    assert (nothing["value"], nothing["version"]) == (None, "0")
+    nothing = json.loads(absent.stdout)
+    assert (absent.returncode, nothing["value"], nothing["version"]) == (1, None, "0")
     assert node.kv.buckets["carts"].items["bob"].value == "7"
-    ring, word, left = printed[19:]
+    ring, word, left = printed[18:]
     assert left == {"node": "a"}
     assert node.life == ["left", "confirmed"]
     assert (ring["epoch"], len(ring["slots"])) == (3, 1024)
@@ -158,12 +159,12 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
     assert (published, node.published) == (b"2 subscribers\n", [("order.placed", 5)])
     assert node.calls[-1][-1] == InstanceSelector("a", "1.2", {"tier": "gold"})
     assert texts == b'["{","7"]\n'
-    assert (absent.returncode, absent.stdout) == (0, b"")
+    assert (absent.returncode, absent.stdout) == (1, b"")
     assert written == b"carts ann is at version 1267650600228229401496703205377\n"
     assert kept == b"[1]\n"
     assert ring[ring.index("SLOT") + 3 :][:3] == ["0", "a", "b"]
     assert "left" in ring
-    assert gone == b"b was declared gone; owners removed: 1\n"
+    assert gone == b"b removed from the ring (replica owners removed: 1)\n"
 
 
 async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
@@ -257,21 +258,26 @@ async def test_a_command_that_waits_to_lead_prints_why() -> None:
     cluster, leader = printed.decode().splitlines()
     assert cluster == "waiting for the cluster: no majority"
     assert leader.startswith("waiting: a has led since 19")
-    assert leader.endswith("; 2 others wait")
+    assert leader.endswith("; 2 others waiting")
 
 
-async def test_setting_a_value_that_running_programs_refuse_prints_a_warning() -> None:
-    async with serving(FakeNode(), SystemNetwork()) as address:
+async def test_a_value_that_running_services_reject_is_set_only_if_forced() -> None:
+    node = FakeNode()
+    async with serving(node, SystemNetwork()) as address:
         ask = partial(microos, "config", MICROOS_NODE=str(address))
-        refused, taken = await ask("set", "limit", "x", "--text"), await ask("set", "limit", "7")
-        deleted = await ask("delete", "limit")
+        rejected = await ask("set", "limit", "x", "--text")
+        dry_run = await ask("set", "limit", "7", "--dry-run")
+        assert node.config.states == {}
+        forced = await ask("set", "limit", "x", "--text", "--force")
+        valid = await ask("set", "limit", "7")
+        deleted = await ask("delete", "limit", "--yes")
 
-    assert refused.returncode == 0
-    assert refused.stderr.endswith(
-        b"running programs refuse the value of 'limit' and keep the last valid one: is no number\n"
-    )
-    assert taken.stderr == b""
-    assert deleted.stdout == b"limit is deleted\n"
+    assert (rejected.returncode, b"limit: expected a number" in rejected.stderr) == (5, True)
+    assert (dry_run.returncode, dry_run.stdout) == (0, b"limit would be set (dry run)\n")
+    assert forced.returncode == 0
+    assert forced.stderr.endswith(b"keep the last valid one (limit: expected a number)\n")
+    assert valid.stderr == b""
+    assert deleted.stdout == b"limit deleted\n"
 
 
 async def test_console_names_another_node_that_serves_http() -> None:
@@ -296,7 +302,7 @@ async def test_setting_a_value_that_the_environment_overrides_prints_a_hint() ->
         ended = await microos("config", "set", "zone", "7", "--node", str(address))
 
     assert (ended.returncode, ended.stdout) == (0, b"zone is at version 1\n")
-    assert b"still uses the value of its environment" in ended.stderr
+    assert b"environment layer overrides the value" in ended.stderr
 
 
 async def test_the_owners_of_locks_are_shown() -> None:

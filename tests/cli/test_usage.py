@@ -22,20 +22,20 @@ from microos._cli.target import CommandTarget
     [
         (["fly"], "No such command 'fly'"),
         (["members", "--node", "here"], "'--node': expected HOST:PORT, got 'here'"),
-        (["members", "--timeout", "nan"], "'--timeout': 'nan' is not a number of seconds"),
-        (["members", "--timeout", "soon"], "'soon' is not a valid number of seconds"),
+        (["members", "--timeout", "nan"], "'--timeout': expected a duration such as"),
+        (["members", "--timeout", "soon"], "500ms, 5m or 1h, got 'soon'"),
         (["lock", "", "--", "true"], "'NAME': expected at least one character"),
-        (["lock", "a", "--ttl", "-1", "--", "true"], "'--ttl': -1.0 is not in the range"),
-        (["lock", "a", "--wait", "nan", "--", "true"], "'--wait': 'nan' is not a number"),
+        (["lock", "a", "--ttl", "-1", "--", "true"], "'--ttl': expected more than 0s, got '-1'"),
+        (["lock", "a", "--wait", "nan", "--", "true"], "'--wait': expected a duration"),
         (["kv", "get", "", "k"], "'BUCKET': expected at least one character"),
         (["kv", "get", "b", ""], "'KEY': expected at least one character"),
-        (["kv", "put", "b", "k", "1", "--ttl", "nan"], "'--ttl': 'nan' is not a number"),
-        (["kv", "put", "b", "k", "1", "--if-absent", "--if-version", "3"], "exclude each other"),
+        (["kv", "put", "b", "k", "1", "--ttl", "nan"], "'--ttl': expected a duration"),
+        (["kv", "put", "b", "k", "1", "--if-absent", "--if-version", "3"], "mutually exclusive"),
         (["kv", "delete", "b", "k", "--if-version", "3", "--one"], "remove --one"),
-        (["config", "get", "a..b"], "'PATH': expected names joined by dots, found 'a..b'"),
-        (["call", "orders"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, found 'orders'"),
+        (["config", "get", "a..b"], "'PATH': expected dot-separated names, got 'a..b'"),
+        (["call", "orders"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, got 'orders'"),
         (["services", ""], "expected at least one character"),
-        (["ring", "force-remove", "n3"], "may be lost for good; pass --yes to confirm"),
+        (["ring", "force-remove", "n3"], "will be permanently lost; pass --yes to confirm"),
     ],
 )
 def test_wrong_usage_exits_with_2_and_names_the_argument(
@@ -90,7 +90,7 @@ def test_a_backup_that_cannot_be_written_names_its_file(
 
     assert run(["backup", str(file)]) == 1
 
-    assert f"{file} cannot be written: No such file" in capsys.readouterr().err
+    assert f"cannot write {file}: No such file" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("service", ["", "=1.2", "x" * 129])
@@ -101,7 +101,7 @@ def test_a_wrong_service_name_stops_the_node_before_it_starts(
         main(["--service", service])
 
     assert caught.value.code == 2
-    assert "a service name has 1 to 128 characters" in capsys.readouterr().err
+    assert "a name of 1 to 128 characters" in capsys.readouterr().err
 
 
 def test_a_host_name_to_bind_is_refused_with_the_address_to_write(
@@ -122,7 +122,7 @@ def test_a_host_name_to_bind_is_refused_with_the_address_to_write(
         ("config get a", {"path"}),
         ("config get a --latest", {"path", "latest"}),
         ("config set a 1", {"path", "value"}),
-        ("config delete a", {"path"}),
+        ("config delete a --yes", {"path"}),
         ("logs", set()),
     ],
 )
@@ -133,7 +133,7 @@ def test_options_that_older_nodes_refuse_are_sent_only_if_given(
 
     def call(operation: str, **arguments: Any) -> dict[str, Any]:
         sent.append({*arguments})
-        return {"path": "a", "value": None, "version": 1, "lines": [], "missing": []}
+        return {"path": "a", "value": 1, "version": 1, "lines": [], "missing": []}
 
     monkeypatch.setattr(CommandTarget, "client", lambda _: nullcontext(SimpleNamespace(call=call)))
 

@@ -266,7 +266,9 @@ async def test_a_change_names_what_a_running_program_refuses() -> None:
     async with microos.open(settings=Settings.local()) as node:
         node.config.value("orders.limits", Limits)
 
-        wrong = await invoke(node, "config.set", path="orders.limits.per_minute", value="x")
+        wrong = await invoke(
+            node, "config.set", path="orders.limits.per_minute", value="x", force=True
+        )
         right = await invoke(node, "config.set", path="orders.limits.per_minute", value=7)
 
     (fault,) = wrong["errors"]

@@ -57,7 +57,7 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
     assert values("search order.placed --reverse --limit 2") == [5, {"total": 995}]
     _, (newest,), errors = event("search order.placed --reverse --limit 1")
     assert " order.placed 5 " in newest
-    assert "there are further events" in errors
+    assert "more events match" in errors
     assert values("search --since 10m --key o-2") == [5]
     assert values("search --until 10m") == values("search --origin nobody") == []
     (line,) = event("search order.paid")[1]
@@ -92,10 +92,10 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
 
 
 def test_retention_is_shown_and_changed_in_parts(event: Run) -> None:
-    assert event("retention")[1] == ["events are kept for 24h, up to 1GiB"]
-    kept = ["events are kept for 48h, up to 2GB", "sensor.read has a quota of 10B"]
-    assert event("retention --max-age 48h --quota sensor.read=10")[0] == 0
-    assert event("retention --size 2GB")[1] == event("retention")[1] == kept
+    assert event("retention")[1] == ["events are retained for 24h, up to 1GiB"]
+    kept = ["events are retained for 48h, up to 2GB", "sensor.read has a quota of 10B"]
+    assert event("retention --yes --max-age 48h --quota sensor.read=10")[0] == 0
+    assert event("retention --size 2GB --yes")[1] == event("retention")[1] == kept
     refused = event("publish sensor.read 1")
     assert (refused[0], "microos event retention" in refused[2]) == (5, True)
     assert event("retention --quota sensor.read=0")[1] == kept[:1]
@@ -121,9 +121,9 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         event("publish mail.wanted --text hello")
         eventually(lambda: event("search mail.wanted.dlq")[1], "there is a dead letter")
         is_broken = False
-        assert event("retry mail.wanted")[1] == ["dead letters published again: 1"]
+        assert event("retry mail.wanted")[1] == ["dead letters republished: 1"]
         eventually(lambda: handled, "it is handled")
-        assert event("retry mail.wanted")[1] == ["dead letters published again: 0"]
+        assert event("retry mail.wanted")[1] == ["dead letters republished: 0"]
 
         def group() -> dict[str, Any]:
             (found,) = json.loads(event("groups --json")[1][0])

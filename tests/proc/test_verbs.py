@@ -141,17 +141,17 @@ def test_kv_commands_read_write_and_delete(microos: Run) -> None:
     got = data(microos("kv", "get", "carts", "ann", "--json"))
     taken = microos("kv", "put", "carts", "ann", "1", "--if-absent")
     over = microos("kv", "put", "carts", "ann", "[]", "--if-version", put["version"], "--json")
-    stale = microos("kv", "delete", "carts", "ann", "--if-version", put["version"])
+    stale = microos("kv", "delete", "carts", "ann", "--yes", "--if-version", put["version"])
 
     assert (got["value"], got["version"]) == (["book"], put["version"])
     assert 3500 < got["expires"] <= 3600
     assert (taken.returncode, stale.returncode) == (5, 5)
     assert int(data(over)["version"]) > int(put["version"])
     assert data(microos("kv", "get", "carts", "ann", "--one")) == []
-    assert microos("kv", "delete", "carts", "ann").returncode == 0
+    assert microos("kv", "delete", "carts", "ann", "--yes").returncode == 0
     absent = microos("kv", "get", "carts", "ann")
-    assert (absent.returncode, absent.stdout) == (0, "")
-    assert data(microos("kv", "get", "carts", "ann", "--json"))["version"] == "0"
+    assert (absent.returncode, absent.stdout) == (1, "")
+    assert json.loads(microos("kv", "get", "carts", "ann", "--json").stdout)["version"] == "0"
 
 
 def test_services_status_and_ring_show_the_cluster(microos: Run) -> None:
@@ -257,19 +257,19 @@ config rollback limits 1
 config diff limits 1
 config audit
 config sources limits
-config delete limits
+config delete limits --yes
 kv put carts ann ["book"]
 kv list
 kv scan carts
 kv get carts ann
 kv incr visits home
-kv delete carts ann
+kv delete carts ann --yes
 db list shop
 db put shop orders o-1 {"id":"o-1","item":"pen","count":1,"card":"1"}
 db read shop orders o-1
 db search shop orders item=pen
 db count shop orders
-db delete shop orders o-1
+db delete shop orders o-1 --yes
 event publish order.packed 1 --key o-1
 event search order.packed
 event chain o-1
@@ -285,18 +285,18 @@ account list
 account update ann --scope orders:write
 token issue ann < {secret}
 token show < {token}
-token revoke < {token}
+token revoke --yes < {token}
 token rotate
 account disable ann
 account enable ann
-account delete ann
+account delete ann --yes
 policy allow kv.read/carts --scope carts:read
 policy list
 policy explain kv.read/carts
 policy denials
-policy remove {number}
+policy remove {number} --yes
 policy deny kv.read/carts
-policy remove {number}
+policy remove {number} --yes
 policy mode off
 audit
 keygen
