@@ -129,7 +129,7 @@ def _rebuild(
         except Exception:
             if name not in ("args", "facts", "reason"):  # These also arrived as strings.
                 vars(error).setdefault("__notes__", []).append(
-                    f"the attribute {name!r} was not transmitted, because it is too large, cannot "
+                    f"the attribute {name!r} was not transmitted because it is too large, cannot "
                     "be encoded, or has a different type on the node that raised the error"
                 )
     return error

@@ -186,7 +186,7 @@ class RpcConnection:
         is still queued at its deadline.
 
         Args:
-            endpoint: The endpoint name, up to `limits.ENDPOINT_TEXT` characters.
+            endpoint: The endpoint name, up to `limits.ENDPOINT_LENGTH` characters.
             body: The encoded arguments, up to `limits.RPC_BODY_MAX` bytes.
             deadline: When to stop waiting, or `inf` for never.
             attempt: The attempt number within the logical call, starting at 1.

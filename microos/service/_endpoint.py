@@ -76,7 +76,7 @@ class TypedContract:
         if not service or not function or len(name) > limits.ENDPOINT_LENGTH:
             raise ValueError(
                 "expected an endpoint name of the form service.function with at most "
-                f"{limits.ENDPOINT_TEXT} characters, got {name!r}"
+                f"{limits.ENDPOINT_LENGTH} characters, got {name!r}"
             )
         if timeout is not None and (math.isnan(timeout) or timeout <= 0):
             raise ValueError(f"{name}: the timeout must be positive or inf, got {timeout}")
@@ -317,7 +317,7 @@ class Endpoint(TypedContract):
     @property
     def _arity(self) -> str:
         least, most = self._required, len(self.parameters)
-        return f"{least} arguments" if least == most else f"{least}..{most} arguments"
+        return f"{least} arguments" if least == most else f"{least} to {most} arguments"
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Encode a result or stream item. Subclass instances are narrowed to the declared type.

@@ -134,7 +134,7 @@ class Service:
             )
         if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
             raise ValueError(
-                f"expected a service name of 1 to {limits.SERVICE_NAME_TEXT} characters, got "
+                f"expected a service name of 1 to {limits.SERVICE_NAME_LENGTH} characters, got "
                 f"{name!r}"
             )
         self.name = name

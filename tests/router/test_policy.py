@@ -29,7 +29,7 @@ def test_an_error_names_the_field_with_the_invalid_value(
     kind: Any, field: str, values: tuple[object]
 ) -> None:
     for value in values:
-        with pytest.raises(ValueError, match=rf"^{kind.__name__}\.{field} must be .+, found ") as e:
+        with pytest.raises(ValueError, match=rf"^{kind.__name__}\.{field} must be .+, got ") as e:
             kind(**{field: value})
         assert str(e.value).endswith(f"found {value!r}")
 
@@ -49,7 +49,7 @@ def test_the_limits_of_the_ranges_are_valid() -> None:
     ],
 )
 def test_a_field_of_the_wrong_type_is_refused(field: str, wanted: str) -> None:
-    with pytest.raises(ValueError, match=f"Policy.{field} must be {wanted}, found 3"):
+    with pytest.raises(ValueError, match=f"Policy.{field} must be {wanted}, got 3"):
         Policy(**{field: 3})  # type: ignore[arg-type]
 
 

@@ -165,7 +165,9 @@ def test_if_all_breakers_are_open_no_instance_is_chosen() -> None:
     shop.attempt(0, refused())
     shop.attempt(1, UnavailableError("the disk is full"))
 
-    with pytest.raises(CircuitOpenError, match=r"all 2 instances of 'shop' fail .* disk is full"):
+    with pytest.raises(
+        CircuitOpenError, match=r"all 2 instances of 'shop' are open .* disk is full"
+    ):
         shop.choose()
 
 

@@ -55,7 +55,7 @@ def test_a_repeated_or_excessive_chunk_breaks_the_protocol(offset: int, data: by
 
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_first_frame_with_the_whole_body_is_refused(size: int) -> None:
-    with pytest.raises(RemoteProtocolError, match="beginning"):
+    with pytest.raises(RemoteProtocolError, match="first chunk"):
         begun(size)
 
 

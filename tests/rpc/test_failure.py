@@ -144,7 +144,7 @@ def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> 
     assert len(encode(error_to_frame(1, error, None))) <= limits.RPC_FRAME_MAX
     assert len(outer) == CAUSES_MAX
     assert (type(root), vars(root)["small"]) == (OutOfStock, 1)
-    assert "'huge' was lost" in root.__notes__[0]
+    assert "'huge' was not transmitted" in root.__notes__[0]
 
 
 def test_an_unknown_class_arrives_as_microos_error() -> None:

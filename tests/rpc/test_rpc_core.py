@@ -635,7 +635,7 @@ def test_errors_name_the_endpoint_and_a_remedy() -> None:
     frames = map(decode_frame, pair.b.core.take().frames)
     (failure,) = [frame for frame in frames if isinstance(frame, FailureFrame)]
     assert "s.f" in failure.message
-    assert "make fewer calls" in failure.message
+    assert "make fewer concurrent calls" in failure.message
 
 
 # Tokens.

@@ -142,10 +142,10 @@ def test_a_name_too_long_is_refused() -> None:
 @pytest.mark.parametrize("arguments", [(), (ORDER, 1, None, 4)])
 def test_a_wrong_number_of_arguments_is_refused_at_the_caller(arguments: tuple[Any, ...]) -> None:
     with pytest.raises(
-        TypeError, match=rf"shop\.place: expected 1\.\.3 arguments, found {len(arguments)}"
+        TypeError, match=rf"shop\.place: expected 1 to 3 arguments, got {len(arguments)}"
     ):
         PLACE.encode(arguments)
-    with pytest.raises(TypeError, match="expected 0 arguments, found 1"):
+    with pytest.raises(TypeError, match="expected 0 arguments, got 1"):
         NOTHING.encode((1,))
 
 
@@ -163,7 +163,7 @@ def test_no_arguments_are_an_empty_array() -> None:
     assert NOTHING.arguments(NOTHING.encode(())) == ()
 
 
-FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1..3 arguments"
+FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1 to 3 arguments"
 
 
 @pytest.mark.parametrize(

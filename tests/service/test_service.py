@@ -119,7 +119,7 @@ def test_invalid_subscriptions_are_refused_when_declared() -> None:
     with pytest.raises(TypeError, match=r'write @service.on\("topic"\)'):
         service.on(two_texts)  # type: ignore[arg-type]
     for handler in (two_texts, only_event):
-        with pytest.raises(TypeError, match="takes the value first"):
+        with pytest.raises(TypeError, match="takes the value as its first"):
             service.on("order.*", durable=True, group="mail")(handler)
     with pytest.raises(TypeError, match="mail: attempts, ordered and start need durable=True"):
         service.on("order.*", attempts=3)
