@@ -46,10 +46,10 @@ def record_of(source: str, event: object) -> LogRecord | None:
     logged_as = getattr(event, "_logged_as", None)
     if logged_as is None or not isinstance(event, msgspec.Struct):
         return None
-    level, event = logged_as
+    level, name = logged_as
     # If the application keeps nothing in memory, it loses nothing when all its workers restart.
     level = level if getattr(event, "application_data", True) else "info"
-    return record(level, f"{source}.{event}", _fields(event))
+    return record(level, f"{source}.{name}", _fields(event))
 
 
 class DiagnosticConverter:
