@@ -68,10 +68,10 @@ class BlockedLoopDetector:
             while True:
                 await trio.sleep(HEARTBEAT_INTERVAL)
                 now = time.monotonic()
-                blocked, found = now - self._beat - HEARTBEAT_INTERVAL, self._culprit
+                blocked, culprit = now - self._beat - HEARTBEAT_INTERVAL, self._culprit
                 self._beat, self._culprit = now, ("", "")
-                if blocked > REPORT_THRESHOLD and found[0]:
-                    self._observe("node", LoopBlocked(round(blocked, 1), *found))
+                if blocked > REPORT_THRESHOLD and culprit[0]:
+                    self._observe("node", LoopBlocked(round(blocked, 1), *culprit))
         finally:
             ended.set()
 

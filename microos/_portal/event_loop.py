@@ -248,8 +248,8 @@ class AsyncioBridge(Bridge):
         """Return an async function that runs `function` in the application's event loop."""
 
         async def run(*arguments: Any) -> Any:
-            own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
-            call = _AsyncioCall(self._loop, partial(function, *own), self._portal)
+            wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            call = _AsyncioCall(self._loop, partial(function, *wrapped), self._portal)
             self._mailbox.post(call.start)
             try:
                 await call.ended.wait()
@@ -442,7 +442,7 @@ async def _wait_shielded(
         abort: Called if a cancellation arrives after `SAME_CANCELLATION`.
     """
     cancellation, loop = None, future.get_loop()
-    began = loop.time()  # det: the application's event loop
+    started = loop.time()  # det: the application's event loop
     # A cancelled anyio scope cancels every wait again, which would turn this into a busy loop.
     anyio = sys.modules.get("anyio")
     with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
@@ -451,7 +451,7 @@ async def _wait_shielded(
                 await asyncio.wait([future])
             except asyncio.CancelledError as error:
                 cancellation = error
-                if abort is not None and loop.time() > began + SAME_CANCELLATION:
+                if abort is not None and loop.time() > started + SAME_CANCELLATION:
                     abort()
     return cancellation
 

@@ -33,7 +33,7 @@ from microos._base import forks, limits
 from microos._base.contexts import in_context
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 
-NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
+NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected", "cancelled"
 """The states of a request."""
 
 WORKERS_IDLE = 64

@@ -311,11 +311,11 @@ class ThreadBridge(Bridge):
             )
 
         async def run(*arguments: Any) -> Any:
-            own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
             if not is_handler:
-                return await _run_in_thread(partial(function, *own), _no_limit)
+                return await _run_in_thread(partial(function, *wrapped), _no_limit)
             pool = self._stream_pool if has_streams else self._call_pool
-            return await pool.run(partial(function, *own))
+            return await pool.run(partial(function, *wrapped))
 
         return run
 

@@ -211,7 +211,7 @@ class Discovery(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._own: dict[str, ServiceRecord] = {}
-        self._of_member: dict[
+        self._services_by_member: dict[
             str, tuple[GossipMember, tuple[tuple[Instance, ServiceRecord], ...]]
         ] = {}
         """The last seen state and the services of each member, keyed by node ID."""
@@ -452,7 +452,7 @@ class Discovery(Handle):
             or (
                 member.state is MemberState.DEAD and taken.isdisjoint((member.name, member.address))
             )
-            if any(record.name == service for record in self._read(member, {}))
+            if any(record.name == service for record in self._decode_services(member, {}))
         ]
         expiries = [expiry for expiry in expiries if now < expiry]
         self._recent[service] = len(expiries), min(expiries, default=inf)
@@ -485,13 +485,13 @@ class Discovery(Handle):
             offset: The number of changes to skip. Defaults to 0.
         """
         after = max(after, self._clock.wall() - HISTORY_MAX)
-        found = (
+        changes = (
             change
             for change in reversed(self._history)
             if change.time > after
             and (change.service == service if service else not is_internal(change.service))
         )
-        return list(islice(found, offset, offset + limit))
+        return list(islice(changes, offset, offset + limit))
 
     def heartbeats(
         self, node: str = "", *, after: float = 0.0, limit: int = 100, offset: int = 0
@@ -508,14 +508,14 @@ class Discovery(Handle):
             offset: The number of heartbeats to skip. Defaults to 0.
         """
         heard = self._kernel.members.gossip.core.last_heard()
-        behind = self._clock.wall() - self._clock.now()
-        found = [
-            Heartbeat(m.node_id, m.name, m.state.name.lower(), heard[m.node_id] + behind)
+        wall_offset = self._clock.wall() - self._clock.now()
+        heartbeats = [
+            Heartbeat(m.node_id, m.name, m.state.name.lower(), heard[m.node_id] + wall_offset)
             for m in listed_members(self._kernel.members.all())
             if m.node_id in heard and node in ("", m.node_id, m.name)
         ]
-        found.sort(key=lambda heartbeat: heartbeat.time, reverse=True)
-        return [each for each in found if each.time > after][offset : offset + limit]
+        heartbeats.sort(key=lambda heartbeat: heartbeat.time, reverse=True)
+        return [each for each in heartbeats if each.time > after][offset : offset + limit]
 
     def _rebuild(self) -> None:
         """Publish a new snapshot and notify the watchers of changed services."""
@@ -523,21 +523,24 @@ class Discovery(Handle):
         records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         members = self._kernel.members.all()
         self._recent.clear()
-        kept = self._self_preservation.update(members, self._clock.now())
+        retained = self._self_preservation.update(members, self._clock.now())
         self._stop_timer()
-        if kept:
-            self._stop_timer = self._clock.call_at(min(kept.values()), self._rebuild)
-        known, self._of_member = self._of_member, {}
+        if retained:
+            self._stop_timer = self._clock.call_at(min(retained.values()), self._rebuild)
+        known, self._services_by_member = self._services_by_member, {}
         for member in members:
-            if member.state in (MemberState.ALIVE, MemberState.SUSPECT) or member.node_id in kept:
-                services = self._read(member, records)
+            if (
+                member.state in (MemberState.ALIVE, MemberState.SUSPECT)
+                or member.node_id in retained
+            ):
+                services = self._decode_services(member, records)
                 # `Member` objects are only replaced when they change, so identity is enough.
-                last_seen, own = known.get(member.node_id, (None, ()))
+                last_seen, entries = known.get(member.node_id, (None, ()))
                 if last_seen is not member:
                     health = health_of(member)
-                    own = tuple((_instance(member, each, health), each) for each in services)
-                self._of_member[member.node_id] = member, own
-                for pair in own:
+                    entries = tuple((_instance(member, each, health), each) for each in services)
+                self._services_by_member[member.node_id] = member, entries
+                for pair in entries:
                     if self._may_announce(member, pair[1].name):
                         listed.setdefault(pair[1].name, []).append(pair)
         self._records = records
@@ -562,13 +565,16 @@ class Discovery(Handle):
         if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):
             return True
         self._kernel.runtime.counters["admission.service"] += 1
-        resource, why = f"cluster.announce/{service}", "the join token does not allow the service"
+        resource, reason = (
+            f"cluster.announce/{service}",
+            "the join token does not allow the service",
+        )
         self._kernel.access_control.report_denial(
-            AccessDenied(resource, "", member.name, why, True)
+            AccessDenied(resource, "", member.name, reason, True)
         )
         return False
 
-    def _read(
+    def _decode_services(
         self, member: GossipMember, records: dict[bytes, tuple[ServiceRecord, ...]]
     ) -> tuple[ServiceRecord, ...]:
         """Return a member's services. Each distinct record is decoded only once."""
@@ -592,7 +598,7 @@ class Discovery(Handle):
 
 
 def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert) -> Instance:
-    is_gone = member.state is MemberState.DEAD
+    is_dead = member.state is MemberState.DEAD
     port = service.port or member.address.port
     return Instance(
         service=service.name,
@@ -603,8 +609,8 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
         labels=MappingProxyType(service.labels),
         endpoints=service.endpoints,
         subscriptions=service.subscriptions,
-        state="unreachable" if is_gone else member.state.name.lower(),
-        health="critical" if is_gone else health.of(service.name),
+        state="unreachable" if is_dead else member.state.name.lower(),
+        health="critical" if is_dead else health.of(service.name),
         zone=advert_of(member).zone,
     )
 

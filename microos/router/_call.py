@@ -167,12 +167,12 @@ class CallDispatcher:
             raise ValueError(f"{contract.name}: the timeout must be positive, got {timeout!r}")
         outer = current_deadline.get()
         if outer is not None and outer.deadline < inf:
-            left = outer.deadline - now
-            timeout = min(timeout, left - max(MARGIN_MIN, MARGIN_RATIO * left))
+            remaining = outer.deadline - now
+            timeout = min(timeout, remaining - max(MARGIN_MIN, MARGIN_RATIO * remaining))
             if timeout <= 0.0:
                 raise UnavailableError(
                     f"{contract.name!r} was not called: the calling handler has only "
-                    f"{max(0.0, left):.3f} s left; call that handler with a longer timeout",
+                    f"{max(0.0, remaining):.3f} s left; call that handler with a longer timeout",
                     reason="deadline",
                 )
         return now + timeout
@@ -332,16 +332,16 @@ class CallDispatcher:
         except BaseException as error:
             now = self._clock.now()
             call._started -= never_started(error)
-            found = _record_failure(call, attempt, error, now)
+            to_raise = _record_failure(call, attempt, error, now)
             span._attempted(
-                number, attempt.instance.name, now - attempt.since, span._describe(found)
+                number, attempt.instance.name, now - attempt.since, span._describe(to_raise)
             )
-            if isinstance(found, MicroosError) and has_application_errors(found):
-                restored = await self._executor(partial(restore, found))
+            if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
+                restored = await self._executor(partial(restore, to_raise))
                 raise restored from restored.__cause__
-            if found is error:
+            if to_raise is error:
                 raise
-            raise found from error
+            raise to_raise from error
         finally:
             attempt.close()
         if number == 1:

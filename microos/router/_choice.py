@@ -76,7 +76,7 @@ class Choice:
         """All instances of the service, best first. They are ranked on first access."""
         if trio.lowlevel.in_trio_run():
             return self._rank()
-        run_sync = trio.from_thread.run_sync  # det: for programs in other threads
+        run_sync = trio.from_thread.run_sync  # det: for applications in other threads
         try:
             return run_sync(self._rank, trio_token=self._token)
         except trio.RunFinishedError:  # The node has stopped.

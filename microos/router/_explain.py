@@ -52,7 +52,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
     """Rank the service's instances, best first, using only local state."""
     view, circuits = endpoint.view, endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
-    found = []
+    entries = []
     for candidate in view.pool.candidates:
         instance = view.instances[candidate.node_id]
         score = view.pool.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
@@ -68,8 +68,8 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
         ranked = Ranked(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
-        found.append((-order, score, candidate.node_id, RankedCandidate(candidate, ranked)))
-    return [row for *_, row in sorted(found, key=lambda each: each[:3])]
+        entries.append((-order, score, candidate.node_id, RankedCandidate(candidate, ranked)))
+    return [row for *_, row in sorted(entries, key=lambda each: each[:3])]
 
 
 def _demotion_reasons(
@@ -80,16 +80,16 @@ def _demotion_reasons(
     circuit = endpoint.circuits.of(candidate.node_id) if endpoint.circuits is not None else None
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
     wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
-    left = candidate.suspect_until - now if view.pool.is_suspect(candidate, now) else 0.0
+    avoided_for = candidate.suspect_until - now if view.pool.is_suspect(candidate, now) else 0.0
     split = view.matching_split({})
     rule = "" if split is None else split.rule(instance)
     share = 1.0 if split is None else split.share(rule)
-    has_rule = f"label {rule}" if "=" in rule else "this version"
-    place = ""
+    subject = f"label {rule}" if "=" in rule else "this version"
+    scope = ""
     if view.near is not None and not is_in_region(instance.zone, view.zone):
-        place = "region"
+        scope = "region"
     elif view.near is not None and view.near.zone and instance.zone != view.zone:
-        place = "zone"
+        scope = "zone"
     is_unreachable = instance.state == "unreachable"  # This also makes its health critical.
     function = endpoint.name.rpartition(".")[2]
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
@@ -101,9 +101,9 @@ def _demotion_reasons(
         "failing a health check" if instance.health == "critical" and not is_unreachable else "",
         "node suspected by gossip" if instance.state == "suspect" else "",
         "reported as failing by several other nodes" if candidate.node_id in view.failing else "",
-        f"failed, slow or draining; avoided for {left:.1f} s" if left else "",
-        f"{has_rule} gets {100 * share:g}% of traffic" if share < 0.5 else "",
-        f"in another {place}" if place else "",
+        f"failed, slow or draining; avoided for {avoided_for:.1f} s" if avoided_for else "",
+        f"{subject} gets {100 * share:g}% of traffic" if share < 0.5 else "",
+        f"in another {scope}" if scope else "",
         "health check warning; traffic halved" if instance.health == "warning" else "",
         "" if is_announced else "no instance announces the endpoint; check its name",
     ]

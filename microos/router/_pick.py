@@ -292,12 +292,12 @@ class LoadBalancer:
     def _suspect_if_late(self, candidate: Candidate, now: float) -> None:
         """Suspect an instance whose oldest call is much slower than its queue explains."""
         since, pace = next(iter(candidate.calls.values()))
-        usual = (
+        expected = (
             candidate.current_slowness(now)
             * pace.service_time
             * (1.0 + candidate.queue / candidate.cap)
         )
-        if now - since > LATE_MIN + LATE_FACTOR * usual:
+        if now - since > LATE_MIN + LATE_FACTOR * expected:
             self.failed(candidate, now)
 
     # Balancing strategies. Each takes a non-empty sequence of candidates in the order of

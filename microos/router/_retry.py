@@ -105,11 +105,11 @@ class RetryState:
             return 0.0
         if 1 + self.retries >= self._retry.attempts:
             return None
-        least = _retry_after(root_cause(error))
-        if not least >= 0.0:
+        min_delay = _retry_after(root_cause(error))
+        if not min_delay >= 0.0:
             return None
         delay = RETRY_BACKOFF.jittered_delay(self.retries, random)
-        wait = least if self.retries == 0 and has_untried else max(least, delay)
+        wait = min_delay if self.retries == 0 and has_untried else max(min_delay, delay)
         if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
             return None
         self.retries += 1
@@ -183,5 +183,5 @@ def lacks_endpoint(error: MicroosError) -> bool:
 
 def _retry_after(error: MicroosError) -> float:
     """Return the callee's requested delay in seconds. A negative value forbids retrying."""
-    found = error.facts.get("retry_after", 0.0)
-    return float(found) if isinstance(found, int | float) else 0.0
+    value = error.facts.get("retry_after", 0.0)
+    return float(value) if isinstance(value, int | float) else 0.0

@@ -239,16 +239,16 @@ class Router(Handle):
         """
         before, self._splits = self._splits, {}
         for name, shares in splits.items():
-            found = before.get(name)
-            if found is None or found.shares != shares:
-                found = TrafficSplit(name, shares)
-            self._splits[name] = found
+            split = before.get(name)
+            if split is None or split.shares != shares:
+                split = TrafficSplit(name, shares)
+            self._splits[name] = split
         for view in self._services.values():
             view.splits = self._splits_for(view.service)
 
     def _splits_for(self, service: str) -> tuple[TrafficSplit, ...]:
-        found = (split for split in self._splits.values() if split.service == service)
-        return tuple(sorted(found, key=lambda split: split.priority))
+        matching = (split for split in self._splits.values() if split.service == service)
+        return tuple(sorted(matching, key=lambda split: split.priority))
 
     def _outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
         """Return this node's recent outcomes, keyed by split name and then by rule."""

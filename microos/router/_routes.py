@@ -131,16 +131,19 @@ class Routes(Handle):
             raise ValueError(
                 f"{service!r} has a condition without a value; use SERVICE@KEY=VALUE,KEY=VALUE"
             )
-        own = {version: float(share) for version, share in shares.items()}
-        if not all(0.0 <= share <= 1.0 for share in own.values()) or sum(own.values()) > 1.000001:
+        new_shares = {version: float(share) for version, share in shares.items()}
+        if (
+            not all(0.0 <= share <= 1.0 for share in new_shares.values())
+            or sum(new_shares.values()) > 1.000001
+        ):
             raise ValueError(
                 f"the shares of {service!r} must each be between 0 and 1 and add up to at most 1, "
-                f"got {own}"
+                f"got {new_shares}"
             )
 
         def change(splits: Splits) -> Splits:
-            kept = {name: split for name, split in splits.items() if name != service}
-            return {**kept, service: own} if own else kept
+            others = {name: split for name, split in splits.items() if name != service}
+            return {**others, service: new_shares} if new_shares else others
 
         await self._value.update(change, timeout=timeout)
 

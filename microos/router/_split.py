@@ -63,14 +63,14 @@ class TrafficSplit:
             for rule in sorted(self.shares, key=self.shares.__getitem__)
         }
         """The selector for each rule, lowest share first."""
-        excluded = tuple(found for rule, found in self._rules.items() if not shares[rule])
+        excluded = tuple(selector for rule, selector in self._rules.items() if not shares[rule])
         others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
         self._chosen: dict[str, InstanceSelector] = {}
         """The same selectors, excluding instances that match a rule with a lower share."""
         lower: tuple[InstanceSelector, ...] = ()
-        for rule, found in self._rules.items():
-            self._chosen[rule] = msgspec.structs.replace(found, without=lower, fallback=others)
-            lower = (*lower, found)
+        for rule, selector in self._rules.items():
+            self._chosen[rule] = msgspec.structs.replace(selector, without=lower, fallback=others)
+            lower = (*lower, selector)
         self._rest = InstanceSelector(without=lower, fallback=others)
         self.outcomes: dict[str, SplitOutcomes] = {}
         """Keyed by rule, with an empty string for the instances that match none."""
@@ -80,8 +80,8 @@ class TrafficSplit:
         """Return whether a call with this metadata meets all conditions."""
         if not self._conditions:
             return True
-        found = Metadata(metadata)
-        return all(found.get(key) == value for key, value in self._conditions)
+        normalized = Metadata(metadata)
+        return all(normalized.get(key) == value for key, value in self._conditions)
 
     def choose(self, key: str | None, random: RandomSource) -> InstanceSelector:
         """Return the selector for one call."""
@@ -96,7 +96,9 @@ class TrafficSplit:
 
     def rule(self, instance: Instance) -> str:
         """Return the version or label whose share applies to an instance, or an empty string."""
-        return next((rule for rule, found in self._rules.items() if found.includes(instance)), "")
+        return next(
+            (rule for rule, selector in self._rules.items() if selector.includes(instance)), ""
+        )
 
     def share(self, rule: str) -> float:
         """Return a rule's share. The instances that match no rule share the remainder."""
@@ -109,11 +111,11 @@ class TrafficSplit:
                 each.calls, each.errors = each.calls / 2, each.errors / 2
             self._halved_at = now
         rule = self.rule(instance)
-        found = self.outcomes.get(rule)
-        if found is None:
-            found = self.outcomes[rule] = SplitOutcomes()
-        found.calls += 1.0
-        found.errors += failed
+        outcomes = self.outcomes.get(rule)
+        if outcomes is None:
+            outcomes = self.outcomes[rule] = SplitOutcomes()
+        outcomes.calls += 1.0
+        outcomes.errors += failed
 
 
 def _parse_pair(text: str) -> tuple[str, str]:

@@ -195,7 +195,7 @@ def _locality_preference(
     ]
     in_region = {i.node: None for i in usable if is_in_region(i.zone, zone)}
     in_zone = {i.node: None for i in usable if i.zone == zone}
-    if all(len(found) in (0, len(usable)) for found in (in_region, in_zone)):
+    if all(len(group) in (0, len(usable)) for group in (in_region, in_zone)):
         return None
     return LocalityPreference(in_region, in_zone, min(1.0, len(in_zone) / len(in_region) / callers))
 
@@ -272,10 +272,12 @@ class EndpointView:
         internal, so we try every instance that hasn't already rejected it.
         """
         service, instances = self.view.pool.candidates, self.view.instances
-        able = [c for c in service if c.node_id not in self._unimplemented]
-        found = [c for c in able if self._function in instances[c.node_id].endpoints] or able
+        eligible = [c for c in service if c.node_id not in self._unimplemented]
+        announcing = [
+            c for c in eligible if self._function in instances[c.node_id].endpoints
+        ] or eligible
         # Reuse the balancer's tuple if nothing was filtered out, because it compares by identity.
-        return tuple(found) if 0 < len(found) < len(service) else service
+        return tuple(announcing) if 0 < len(announcing) < len(service) else service
 
     def sync(self, removed: Sequence[str]) -> None:
         """Refresh the candidates after the service's instances have changed.
@@ -319,10 +321,10 @@ class EndpointView:
         Args:
             left: Seconds from when the request was sent until its deadline.
         """
-        usual = self.pace.latency
-        if not usual:
+        mean_latency = self.pace.latency
+        if not mean_latency:
             return left / 2
-        return max(2 * usual, min(HEDGE_MIN + HEDGE_FACTOR * usual, left / 2))
+        return max(2 * mean_latency, min(HEDGE_MIN + HEDGE_FACTOR * mean_latency, left / 2))
 
     def choose(
         self,
@@ -413,12 +415,12 @@ class EndpointView:
         is suspect, all candidates are returned.
         """
         stays, pool = self._random.random() < near.share, self.view.pool
-        found = [
+        regional = [
             c
             for c in candidates
             if c.node_id in near.region and not (c.is_gossip_suspect or pool.is_suspect(c, now))
         ]
-        return [c for c in found if (c.node_id in near.zone) is stays] or found or candidates
+        return [c for c in regional if (c.node_id in near.zone) is stays] or regional or candidates
 
     def may_call(self, candidate: Candidate, now: float) -> bool:
         """Return whether an instance is still known and its circuit admits a call."""
@@ -464,12 +466,12 @@ class EndpointView:
 
     def _no_match_error(self, only: InstanceSelector) -> NoMemberError:
         instances = (self.view.instances[candidate.node_id] for candidate in self.candidates)
-        found = sorted(instances, key=lambda instance: instance.name)
+        by_name = sorted(instances, key=lambda instance: instance.name)
         listed = []
-        for i in found[:NAMES_MAX]:
+        for i in by_name[:NAMES_MAX]:
             labels = "".join(f", {name}={text}" for name, text in i.labels.items())
             listed.append(f"{i.name!r} (version {i.version!r}{labels})")
-        more = f" and {len(found) - NAMES_MAX} more" if len(found) > NAMES_MAX else ""
+        more = f" and {len(by_name) - NAMES_MAX} more" if len(by_name) > NAMES_MAX else ""
         return NoMemberError(
             f"{self.name!r} has no instance {only}; it runs on {', '.join(listed)}{more}",
             reason="none_usable",

@@ -92,10 +92,10 @@ class BodyReassembler(Generic[FirstFrame]):
 
     def pop(self, id: int) -> tuple[FirstFrame, bytes] | None:
         """Remove a body and return its first frame and data, or None if the ID is unknown."""
-        found = self.bodies.pop(id, None)
-        if found is None:
+        entry = self.bodies.pop(id, None)
+        if entry is None:
             return None
-        first, body = found
+        first, body = entry
         self.deadlines.pop(id, None)
         self._count(-len(body))
         return first, bytes(body)

@@ -528,9 +528,9 @@ class RpcConnection:
         progress = self._partial_responses.add(chunk)
         if progress is ReassemblyStatus.MORE:
             return
-        found = self._partial_responses.pop(chunk.id)
-        assert found is not None
-        first, body = found
+        entry = self._partial_responses.pop(chunk.id)
+        assert entry is not None
+        first, body = entry
         self._remove_pending(first.id)
         if progress is ReassemblyStatus.COMPLETE:
             self._events.append(ResponseFrame(first.id, first.load, 0, body, first.metadata))
@@ -657,9 +657,9 @@ class RpcConnection:
                     chunk.id, min(caller_deadline, now + limits.RPC_REASSEMBLY_TIMEOUT)
                 )
             return
-        found = self._partial_calls.pop(chunk.id)
-        assert found is not None
-        first, body = found
+        entry = self._partial_calls.pop(chunk.id)
+        assert entry is not None
+        first, body = entry
         if progress is ReassemblyStatus.COMPLETE and now < deadline:
             self._start_or_hold(first, body, first.token, caller_deadline, now)
             return

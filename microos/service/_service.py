@@ -71,10 +71,10 @@ class _SubscriberEndpoint(Endpoint):
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
         """Decode the arguments, and put the value back into the event that was sent without it."""
-        found = super().arguments(body, is_json=is_json)
-        if isinstance(found[-1], Event):
-            found = (found[0], msgspec.structs.replace(found[-1], value=found[0]))
-        return found
+        decoded = super().arguments(body, is_json=is_json)
+        if isinstance(decoded[-1], Event):
+            decoded = (decoded[0], msgspec.structs.replace(decoded[-1], value=decoded[0]))
+        return decoded
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         return b""
@@ -423,12 +423,12 @@ class Service:
     @property
     def _subscribers(self) -> tuple[tuple[Endpoint, Subscription], ...]:
         """The message handlers declared so far."""
-        return tuple((self._endpoints[name], found) for name, found in self._subscriptions.items())
+        return tuple((self._endpoints[name], each) for name, each in self._subscriptions.items())
 
     @property
     def _durable_subscribers(self) -> tuple[tuple[Endpoint, DurableSubscription], ...]:
         """The durable event handlers declared so far."""
-        return tuple((self._endpoints[name], found) for name, found in self._durable.items())
+        return tuple((self._endpoints[name], each) for name, each in self._durable.items())
 
     @overload
     def check(self, function: C, /) -> C: ...
@@ -592,10 +592,10 @@ class Service:
 
 def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
     """Return the discovery records for these services, omitting internal endpoints."""
-    found: list[ServiceRecord] = []
+    records: list[ServiceRecord] = []
     for service in services:
         listed = [endpoint for endpoint in service._endpoints.values() if not endpoint.internal]
-        found.append(
+        records.append(
             ServiceRecord(
                 service.name,
                 service.version,
@@ -607,4 +607,4 @@ def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
                 host=service._address.host,
             )
         )
-    return tuple(found)
+    return tuple(records)

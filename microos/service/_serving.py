@@ -486,11 +486,11 @@ class _ErrorBoundary(NamedTuple):
 
     def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Return the error that accurately describes a handler's exception to its caller."""
-        found = unwrap_group(error)  # Nurseries wrap exceptions in groups.
-        if isinstance(found, MicroosError) and (
-            self.passes_errors_through or _is_for_caller(found)
+        unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
+        if isinstance(unwrapped, MicroosError) and (
+            self.passes_errors_through or _is_for_caller(unwrapped)
         ):
-            return found
+            return unwrapped
         failure = self.remote_error(called, error)
         failure.__cause__ = _microos_error_in(error) or error
         return failure

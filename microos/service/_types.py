@@ -122,15 +122,15 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
             f"{name}: it returns {hints['return']}, but does not yield; write a generator, "
             "or return a list"
         )
-    found = [
+    described = [
         _parameter(name, parameter, hints[parameter.name], of_async) for parameter in parameters
     ]
-    if sum(parameter.is_stream for parameter in found) > 1:
+    if sum(parameter.is_stream for parameter in described) > 1:
         raise TypeError(
             f"{name}: it has more than one stream parameter; use a single stream whose item type "
             "is a union"
         )
-    return HandlerSignature(tuple(found), returns, yields)
+    return HandlerSignature(tuple(described), returns, yields)
 
 
 def _parameter(
@@ -193,11 +193,13 @@ def schema(name: str, signature: HandlerSignature) -> bytes:
     Raises:
         TypeError: If a type isn't supported, or a default can't be represented in JSON.
     """
-    found, definitions = json_schemas([codec_of(each.kind, name) for each in signature.parameters])
+    item_schemas, definitions = json_schemas(
+        [codec_of(each.kind, name) for each in signature.parameters]
+    )
     (result,), rendered = json_schemas([codec_of(signature.returns, name)], "serialization")
     definitions = rendered | definitions
     items, takes = [], {}
-    for parameter, item in zip(signature.parameters, found, strict=True):
+    for parameter, item in zip(signature.parameters, item_schemas, strict=True):
         item["title"] = parameter.name
         if parameter.is_stream:
             takes = {"takes": item}

@@ -83,7 +83,7 @@ class Caller:
         self.sim, self.process = sim, process
         random = Random(process.me.node_id)
         clock: Any = SimpleNamespace(now=lambda: sim.now, call_at=sim._schedule)
-        membership: Any = SimpleNamespace(ask=partial(sim.do, process))
+        membership: Any = SimpleNamespace(update=partial(sim.do, process))
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=clock, random=lambda consumer: random),
             members=SimpleNamespace(health=HealthAnnouncer(membership, clock)),

@@ -176,5 +176,5 @@ def test_invalid_leader_tasks_are_refused_when_declared() -> None:
         service.leader_task(None)  # type: ignore[type-var]
     with pytest.raises(TypeError, match=r"the leader task shop\.numbers yields"):
         service.leader_task(numbers)
-    assert [task.title for task in service._leader_tasks.values()] == ["shop.audit"]
+    assert [task.election for task in service._leader_tasks.values()] == ["shop.audit"]
     assert service._uses_threads
