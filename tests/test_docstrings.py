@@ -58,7 +58,7 @@ def omissions(function: Any, owner: type | None) -> Iterator[str]:
     for name in signature.parameters.keys() - {"self", "cls"}:
         if name[0] != "_" and not re.search(rf"^\s+\**{name}( \(.*\))?:", text, re.MULTILINE):
             yield f"`{name}` under Args"
-    returns_value = signature.return_annotation not in ("None", "NoReturn", signature.empty)
+    returns_value = signature.return_annotation not in (None, "None", "NoReturn", signature.empty)
     if returns_value and not re.search(r"\b([Rr]eturns?|[Yy]ields?)\b", text):
         yield "the return value"
     is_coroutine = inspect.iscoroutinefunction(inspect.unwrap(function))

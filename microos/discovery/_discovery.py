@@ -120,7 +120,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """The last time that this node heard from another, as returned by `Discovery.heartbeats`.
 
     Example:
-        >>> async with microos.aio.open(name="worker", seeds=[node.address]) as worker:
+        >>> async with microos.aio.open(seeds=[node.address]) as worker:
         ...     await worker.wait_ready()
         ...     (heartbeat,) = worker.discovery.heartbeats(node.name)
         >>> heartbeat.state

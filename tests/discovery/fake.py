@@ -42,7 +42,7 @@ class Members:
 
     def __init__(self) -> None:
         self.time = 5000.0
-        self.node = "a"
+        self.node_id = "a"
         self.runtime = SimpleNamespace(
             clock=SimpleNamespace(now=lambda: self.time, wall=lambda: self.time)
         )

@@ -107,7 +107,7 @@ class FakeKernel:
         self.recorder = new_recorder()
         self.health = FakeHealth()
         self.access = Authorizer("", lambda refused: None)
-        self.node = node(0)
+        self.node_id = node(0)
         self.settings = Settings()
         self.access = Authorizer("", lambda refused: None)
         self.reason = str

@@ -215,15 +215,15 @@ class Walk:
 
 
 ENDS = """
-Answer
-Answer long
 CallArrived
-Cancelled CALLER
-Cancelled CONNECTION_LOST
-Cancelled DEADLINE
+CallCancelled CALLER
+CallCancelled CONNECTION_LOST
+CallCancelled DEADLINE
 OverloadedError pending
 OverloadedError queue_full
 RemoteError handler
+ResponseFrame
+ResponseFrame long
 UnavailableError connection_lost
 UnavailableError deadline
 UnavailableError no_link
