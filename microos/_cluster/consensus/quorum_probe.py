@@ -1,4 +1,4 @@
-"""Tells whether the cluster is gone, so that best-effort cleanup doesn't wait for it.
+"""Detects a lost quorum quickly, so that best-effort cleanup doesn't wait for it.
 
     a wait lasts ─▶ ping the voters ──────── a majority responds ─┬▶ keep waiting
                     run a read barrier ───── it succeeds ─────────┘

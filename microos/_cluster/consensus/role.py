@@ -266,7 +266,7 @@ class RaftRole:
             nursery.cancel_scope.cancel()
 
     def _pin_cluster(self, cluster: bytes) -> None:
-        """Accept only members of one cluster, or of any cluster if the id is empty."""
+        """Accept only members of one cluster, or of any cluster if the ID is empty."""
         files = self._local.files
         if not cluster and not self._local.settings.client:
             return  # An observer owns keys, which it must not carry into another cluster.

@@ -70,7 +70,7 @@ class RingOwnership:
         self._callbacks.append(callback)
 
     def report(self, report: InSyncReport) -> None:
-        """Tell the leader which replicas on this node are in sync."""
+        """Report to the leader which replicas on this node are in sync."""
         leader = self._log.leader
         if leader == self.owner.node_id:
             self.proposer.report(report)
