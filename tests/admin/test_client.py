@@ -195,7 +195,7 @@ def test_a_missing_answer_is_uncertain_only_for_changes(
 
     with (
         ControlClient(server.address, cluster="local", timeout=0.02) as client,
-        pytest.raises(error, match=r"did not answer within 0\.02 s") as raised,
+        pytest.raises(error, match=r"did not respond within 0\.02 s") as raised,
     ):
         client.call(verb)
     assert raised.value.__cause__ is not raised.value

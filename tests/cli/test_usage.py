@@ -112,7 +112,7 @@ def test_a_host_name_to_bind_is_refused_with_the_address_to_write(
 
     assert caught.value.code == 2
     assert capsys.readouterr().err == (
-        "microos-node: bind: expected an IP address, found the name 'localhost'; use 127.0.0.1:0\n"
+        "microos-node: bind: expected an IP address, got the name 'localhost'; use 127.0.0.1:0\n"
     )
 
 
