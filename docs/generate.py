@@ -56,18 +56,29 @@ with the values that apply in the current environment. The output is a valid `mi
 """
 
 COMMANDS = """\
-# Command line
+# Command-line reference
 
 Generated from `microos/_admin/operations` and `microos/_cli` by `make docs`. Do not edit.
 
-`microos-node` runs a node. `microos` queries and controls a running node; install it with
-`pip install '.[cli]'` in a checkout of the repository.
+`microos-node` runs a standalone node. `microos` is the CLI with which you inspect and administer a
+running cluster; install it with `pip install '.[cli]'` in a checkout of the repository.
+`microos completion` sets up shell completion for commands, options and names.
 
-Values and arguments are JSON, so a text needs double quotes: `'"book"'`. With `--text` they are
-taken as texts. Errors are printed to standard error. With `--json` a command prints one JSON value
-per line.
+## Conventions
 
-| exit code of `microos` | meaning |
+- **Values** are JSON, so a string needs double quotes, as in `'"book"'`. With `--text`, values are
+  taken as plain strings instead.
+- **Durations** have a unit, as in `500ms`, `5m`, `1h30m` or `7d`. A plain number is in seconds.
+  `--since` and `--until` take a duration before now, an ISO 8601 time or a Unix time.
+- **Node and trace IDs** can be abbreviated to any unique prefix of at least four digits.
+- **Destructive commands** ask for confirmation. Pass `--yes` to skip the prompt. Without a terminal
+  they fail unless you do.
+- **Output** goes to standard output, and errors and warnings go to standard error. In a pipe, tables
+  have one line per row and nothing is truncated. `--json` prints one JSON value per line.
+
+## Exit codes
+
+| Exit code of `microos` | Meaning |
 |---|---|
 | 0 | Success. |
 | 1 | The requested key or other item wasn't found, or any other error. |
@@ -76,8 +87,9 @@ per line.
 | 4 | Uncertain: the change may have been applied. |
 | 5 | Rejected: retrying won't help. |
 
-`microos completion` lets your shell complete commands, options and names. These options belong to
-all commands that ask a node:
+## Global options
+
+Every `microos` command accepts these options, before or after the command's name:
 
 {shared}
 
@@ -171,7 +183,7 @@ def paragraphs(text: str) -> Iterator[str]:
 def table(rows: list[tuple[str, str]]) -> str:
     """Return (syntax, help text) pairs as a Markdown table."""
     lines = [f"| `{syntax}` | {text.replace('|', '/')} |" for syntax, text in rows]
-    return "\n".join(["| option | meaning |", "|---|---|", *lines])
+    return "\n".join(["| Option | Description |", "|---|---|", *lines])
 
 
 MADE = {

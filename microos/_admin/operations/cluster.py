@@ -88,6 +88,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
         row = project(
             MemberStatus,
             member,
+            node=member.node_id,
             address=str(member.address),
             state=member.state.name.lower(),
             ready=health.phase == "ready" if is_alive and health.since else None,

@@ -109,6 +109,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
             project(
                 RingMemberStatus,
                 member,
+                node=member.node_id,
                 name=name(owner),
                 primaries=first[owner],
                 replicas=len(ring.slots_of(owner)),
