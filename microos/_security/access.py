@@ -190,11 +190,15 @@ class AccessDenied(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "denied")
 
     resource: str
+    """The endpoint or data that the request was for."""
     account: str
-    """Empty if the caller is unauthenticated."""
+    """The caller's account, or an empty string if it is unauthenticated."""
     source: str
+    """The calling service."""
     reason: str
+    """Why the policy denies the request."""
     enforced: bool
+    """Whether the request was actually denied, rather than only counted."""
 
 
 class CompiledPolicy:

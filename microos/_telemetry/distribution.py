@@ -55,7 +55,7 @@ class Distribution(msgspec.Struct, array_like=True):
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Distribution:
-        """Build a distribution from many values, which is faster than calling `add` for each.
+        """Return the distribution of many values. This is faster than calling `add` for each.
 
         Args:
             values: Up to 1,024 finite numbers.

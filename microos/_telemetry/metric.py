@@ -183,6 +183,9 @@ class Timer:
     `Histogram.time` and `HistogramSeries.time` return one. The duration is recorded even if the
     block raises an exception.
 
+    Args:
+        series: The histogram series to record the duration in.
+
     Example:
         >>> latency = microos.metrics.Histogram("render_seconds", "Time to render a page.")
         >>> with latency.time():

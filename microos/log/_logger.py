@@ -182,7 +182,7 @@ os.register_at_fork(after_in_child=_continue_in_child)
 
 
 class Logger:
-    """A structured logger, as returned by `microos.log.get`.
+    """A structured logger. Don't instantiate this class; call `microos.log.get`.
 
     Keyword arguments become the fields of the record. They override the fields bound to the logger,
     which in turn override those from `microos.log.context`. As in `logging`, positional arguments
@@ -350,7 +350,7 @@ def get(name: str) -> Logger:
 
 @contextmanager
 def context(**fields: Any) -> Iterator[None]:
-    """Add fields to every message logged inside a `with` block, including by tasks that it starts.
+    """Return a context manager that adds fields to every message logged in its block and tasks.
 
     The fields are removed when the block exits, even in tasks that outlive it, because ASGI servers
     can start a connection's next request in a copy of the previous request's context.

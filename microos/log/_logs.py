@@ -43,6 +43,8 @@ class FoundLines(msgspec.Struct, frozen=True):
 class Logs(Handle):
     """Cluster-wide log search and level control, available as `node.logs`.
 
+    Don't instantiate this class; each node creates its own.
+
     Example:
         >>> await node.logs.set_level("shop.orders", "debug", seconds=300)
         >>> found = await node.logs.read(level="warning", text="shop.orders")

@@ -31,9 +31,9 @@ class Line(msgspec.Struct, frozen=True):
 
     Example:
         >>> await node.wait_ready()
-        >>> line = (await node.logs.read(text="raft.")).lines[-1]
-        >>> line.logger, line.text
-        ('microos', 'raft...')
+        >>> line = (await node.logs.read(text="node.ready")).lines[-1]
+        >>> line.level, line.logger, line.text
+        ('info', 'microos', 'node.ready')
     """
 
     time: float

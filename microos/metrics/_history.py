@@ -126,11 +126,7 @@ class History(Handle):
     """
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
-        """Don't instantiate this class; use `node.history`.
-
-        Args:
-            statistics: A function that returns the node's current statistics.
-        """
+        """Don't instantiate this class; use `node.history`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._statistics = statistics
@@ -145,7 +141,7 @@ class History(Handle):
     async def read(
         self, period: int = 300, *, is_live: bool = False, timeout: float = 0.8
     ) -> Reports:
-        """Fetch the recent history of every node.
+        """Return the recent history of every node.
 
         Cancelling the call has no side effects.
 

@@ -142,11 +142,7 @@ class Metrics(Handle):
     """
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
-        """Don't instantiate this class; use `node.metrics`.
-
-        Args:
-            statistics: A function that returns the node's current statistics.
-        """
+        """Don't instantiate this class; use `node.metrics`."""
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
         self._statistics = statistics

@@ -235,7 +235,8 @@ class Readiness(msgspec.Struct, frozen=True):
 class Monitor(Handle):
     """Health and resource monitoring for the cluster, available as `node.monitor`.
 
-    The coroutine methods only read, so they are safe to cancel.
+    Don't instantiate this class; each node creates its own. The coroutine methods only read, so
+    they are safe to cancel.
 
     Example:
         >>> stock = microos.Service("stock")

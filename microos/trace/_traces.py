@@ -83,6 +83,7 @@ class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     """A trace search result, which describes a trace without including its spans.
 
     Example:
+        >>> await node.wait_ready()
         >>> with microos.span("invoice"):
         ...     pass
         >>> summary = (await node.trace.search(text="invoice")).traces[0]
@@ -135,6 +136,7 @@ class FoundTraces(msgspec.Struct, frozen=True):
     """The result of `node.trace.search`.
 
     Example:
+        >>> await node.wait_ready()
         >>> with microos.span("shipment"):
         ...     pass
         >>> found = await node.trace.search(text="shipment")
@@ -206,12 +208,7 @@ class Traces(Handle):
     def __init__(
         self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
     ) -> None:
-        """Don't instantiate this class; use `node.trace`.
-
-        Args:
-            name: This node's name.
-            service: The name of this node's first service, or an empty string.
-        """
+        """Don't instantiate this class; use `node.trace`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder

@@ -99,7 +99,7 @@ def validate(document: Any, path: str, body: Any) -> str:
 
 
 def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(traffic, "SAMPLE", 0.0)  # The newest point counts at once.
+    monkeypatch.setattr(traffic, "SAMPLE_INTERVAL", 0.0)  # The newest point counts at once.
     with Processes(tmp_path) as nodes:
         (other,) = nodes.form(1)
         # A node with a data directory stops at once although the only other one has died.

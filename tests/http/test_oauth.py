@@ -377,7 +377,7 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
 
 
 def test_a_request_does_not_run_long_after_it_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(application, "WAIT", 0.01)
+    monkeypatch.setattr(application, "QUEUE_TIMEOUT", 0.01)
     threads, release, ran = application.SlowRequestThreads(1, 1), threading.Event(), list[str]()
 
     async def main() -> None:

@@ -50,7 +50,7 @@ def test_every_node_gives_the_exact_sum_and_quantiles_of_all_nodes() -> None:
         assert (await cluster[0].metrics.cluster("orders_total")).value == 60.0
         with pytest.raises(ValueError, match="no node has the metric 'odrers'"):
             await cluster[0].metrics.cluster("odrers")
-        with pytest.raises(ValueError, match=r"has the labels \['shop'\], found \['shpo'\]"):
+        with pytest.raises(ValueError, match=r"has the labels \['shop'\], got \['shpo'\]"):
             await cluster[0].metrics.cluster("orders", shpo="berlin")
 
     run_cluster(scenario, 5, seed=50)

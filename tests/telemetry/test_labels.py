@@ -64,5 +64,5 @@ def test_a_call_overrides_the_metric_which_overrides_the_process() -> None:
 
 @pytest.mark.parametrize("name", ["le", "über"])
 def test_a_wrong_label_of_all_metrics_is_named(name: str) -> None:
-    with pytest.raises(ValueError, match=f"cannot have the name '{name}'; rename it"):
+    with pytest.raises(ValueError, match=f"'{name}' is not a valid label name; rename it"):
         Registry().set_labels(**{name: "a"})

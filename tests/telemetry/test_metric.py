@@ -49,10 +49,10 @@ def test_each_kind_keeps_one_series_for_each_combination_of_labels() -> None:
 @pytest.mark.parametrize(
     ("use", "message"),
     [
-        (lambda m: m.inc(), r"'orders' has the labels \['shop'\], found \[\]"),
+        (lambda m: m.inc(), r"'orders' has the labels \['shop'\], got \[\]"),
         (lambda m: m.labels(), "pass a value for each of them to labels"),
-        (lambda m: m.labels("a", "b"), r"found \['a', 'b'\]"),
-        (lambda m: m.labels(shpo="a"), r"found \{'shpo': 'a'\}"),
+        (lambda m: m.labels("a", "b"), r"got \['a', 'b'\]"),
+        (lambda m: m.labels(shpo="a"), r"got \{'shpo': 'a'\}"),
         (lambda m: m.labels("a", shop="b"), "has the labels"),
         (lambda m: m.labels("a").inc(-1), "counters can only increase, got -1; use a Gauge"),
         (lambda m: m.labels("a").inc(float("nan")), "counters can only increase"),
@@ -66,7 +66,7 @@ def test_wrong_use_is_named(use: Callable[[Counter], object], message: str) -> N
 def test_wrong_declarations_are_named() -> None:
     registry = Registry()
     Counter("orders", "Orders placed.", ["shop"], registry=registry)
-    with pytest.raises(ValueError, match="declared before as a counter with the labels"):
+    with pytest.raises(ValueError, match="already declared as a counter with the labels"):
         Gauge("orders", "Orders placed.", ["shop"], registry=registry)
     with pytest.raises(ValueError, match="the name 'or-ders' is invalid"):
         Gauge("or-ders", "Orders placed.", registry=registry)

@@ -220,7 +220,7 @@ def test_search_selects_and_returns_the_newest_first() -> None:
         second = (await cluster[2].trace.search(text="wait", limit=2)).traces[1]
         assert await took(until=second.time) == [0.3, 2.0, 0.1]
         assert await took(since=second.time) == [0.4, 0.3]
-        with pytest.raises(ValueError, match="limit must be 1 to 200, found 0"):
+        with pytest.raises(ValueError, match="limit must be 1 to 200, got 0"):
             await cluster[2].trace.search(limit=0)
         with pytest.raises(ValueError, match="a trace id has 32 hex digits"):
             await cluster[2].trace.read("12")
@@ -265,7 +265,7 @@ def test_a_node_that_stops_hands_traces_over_in_two_ways_at_once() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster[0].trace._leave)
             await cluster.sleep(0.0001)  # The first owner has not answered.
-            cluster[0].trace._hand_over()
+            cluster[0].trace._send_to_owners()
         await trio.sleep(4.0)
         cluster.crash(0)  # Its memory has the traces as well.
 
