@@ -110,7 +110,7 @@ async def test_a_condition_may_be_a_version_of_128_bits(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"if_version": "1", "one": True}, "excludes one"),
+        ({"if_version": "1", "one": True}, "requires a quorum"),
         ({"if_version": "-1"}, "regex"),
         ({"if_version": "9" * 39}, "128 bits"),
         ({"ttl": 0.0}, "> 0"),

@@ -199,7 +199,7 @@ async def test_the_status_agrees_with_the_readiness_probe(
     ("state", "why"),
     [
         ({"name": "a", "voters": ("a", "b", "c")}, "too many of the 3 voters are down"),
-        ({"members_alive": 2}, "5 slots of the store lack a copy"),
+        ({"members_alive": 2}, "5 slots are under-replicated"),
     ],
 )
 async def test_a_node_that_the_cluster_needs_refuses_to_leave(
@@ -225,7 +225,7 @@ async def test_a_node_that_the_cluster_needs_refuses_to_leave(
         ("config.get", {"path": "a" * 300}, "RejectedError", "length <= 256"),
         ("lock", {"name": "a", "ttl": -1.0}, "RejectedError", "> 0"),
         ("lock", {"name": "a", "ttl": 13.0}, "RejectedError", "ttl must not be 13"),
-        ("fly", {}, "RejectedError", "node 'a' does not know 'fly', only account.create, "),
+        ("fly", {}, "RejectedError", "node 'a' has no operation 'fly' and may be older"),
     ],
 )
 async def test_a_failure_contains_the_class_and_message_of_the_error(
@@ -391,7 +391,7 @@ async def test_a_request_id_in_use_is_refused(autojump_clock: MockClock, setup: 
     async with setup.clients() as [client]:
         await client.ask("config.watch", path="a")
 
-        assert "id 1 is still in use" in (await client.ask("status")).message
+        assert "ID 1 is still in use" in (await client.ask("status")).message
 
 
 async def test_an_answer_that_is_too_large_becomes_a_failure(

@@ -79,7 +79,7 @@ async def test_another_thread_can_cancel_a_stream() -> None:
 )
 async def test_a_client_with_another_secret_is_refused(secret: str, cluster: str) -> None:
     with pytest.raises(
-        UnauthorizedError, match=r"does not belong to cluster .* or has another secret; pass"
+        UnauthorizedError, match=r"does not belong to cluster .* or has a different secret; pass"
     ):
         await against(lambda client: client.call("members"), secret=secret, cluster=cluster)
 
@@ -90,7 +90,7 @@ async def test_tcp_requires_the_secret_on_the_same_machine_as_well() -> None:
 
 
 async def test_a_node_without_a_secret_refuses_tls() -> None:
-    with pytest.raises(UnavailableError, match=r"during the TLS handshake .* if it has no secret"):
+    with pytest.raises(UnavailableError, match=r"during the TLS handshake .* omit the secret"):
         await against(lambda client: client.call("members"), key=None)
 
 

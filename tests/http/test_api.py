@@ -146,7 +146,7 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             eventually(lambda: get("/overview")["events"], "the cluster has published an event")
             found = get("/overview")
             (alert,) = found["alerts"]
-            assert alert["title"] == "shop fails 1 of its last 5 calls"
+            assert alert["title"] == "1 of the last 5 calls to shop failed"
             assert (found["health"], found["service_count"]) == ("warn", 1)
             assert found["metrics"]["error_rate"] == pytest.approx(0.2)
             assert found["raft"]["voters_up"] == found["raft"]["voters"]

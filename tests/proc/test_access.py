@@ -105,7 +105,9 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
 
 def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     # Accounts and their tokens.
-    assert microos("account create Ann --user --scope admin", "correct horse") == "Ann is created"
+    assert (
+        microos("account create Ann --user --scope admin", "correct horse") == "account Ann created"
+    )
     secret = microos("account create billing --scope kv:read --meta team=shop")
     assert len(secret) == 43
     ann = microos("token issue ann --ttl 5m", "correct horse")
@@ -119,7 +121,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     ]
 
     # Rules, first on trial.
-    assert "rules are off" in microos("policy mode enforce")
+    assert "the policy is off" in microos("policy mode enforce")
     microos("policy mode permissive")
     assert microos("policy allow kv.*/carts --scope kv:read") == (
         "rule 1 allows kv.*/carts to the scope 'kv:read'"
@@ -134,11 +136,11 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
 
     # From now on, commands need a token with their scope.
     assert microos("kv get carts ann").startswith("5 microos: microos.kv.get: a token is required")
-    assert microos("kv get carts ann", token=billing) == ""
+    assert microos("kv get carts ann", token=billing).startswith("1 microos: key 'ann' not found")
     assert microos("kv get stock book", token=billing).startswith("5 ")
     assert microos("kv put carts ann 1", token=billing).startswith("5 ")
     assert microos("policy explain microos.kv.put --account billing", token=ann) == (
-        "refused: it needs the scope 'kv:write'"
+        "denied: it needs the scope 'kv:write'"
     )
     assert microos("policy explain kv.read/carts --account billing", token=ann).startswith(
         "allowed: rule 1 "
@@ -152,14 +154,14 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert "is the last one" in microos("account update ann --scope kv:read", token=ann)
     microos("account disable billing", token=ann)
     assert microos("kv get carts ann", token=billing).startswith("5 ")
-    assert microos("token revoke", ann, token=ann) == "the token is revoked"
+    assert microos("token revoke --yes", ann, token=ann) == "token revoked"
     assert "revoked" in microos("services", token=ann)
 
     # The password of the only administrator is lost.
-    assert "without the cluster secret" in microos("account recover ann")
+    assert "without the cluster secret" in microos("account recover ann --yes")
     wrong = format_key(bytes(KEY_SIZE))
-    assert microos("account recover ann", secret=wrong).startswith("5 ")
-    new = microos("account recover ann", secret=SECRET)
+    assert microos("account recover ann --yes", secret=wrong).startswith("5 ")
+    new = microos("account recover ann --yes", secret=SECRET)
     ann = microos("token issue ann", new)
     changes = json.loads(microos("audit --json", token=ann))
     assert [(change["actor"], change["action"], change["target"]) for change in changes[:4]] == [

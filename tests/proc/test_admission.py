@@ -58,7 +58,7 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_revoked(tmp_pa
         b.kill()
         b.start()
         nodes.wait_until_formed()
-        assert microos(a, "cluster", "rotate") == "all keys are replaced"
+        assert microos(a, "cluster", "rotate") == "all keys rotated"
         assert len(microos(a, "cluster", "secret")) > 20
         persistently(lambda: b.set("limits", 2), "b uses the new key")
 

@@ -133,10 +133,10 @@ def test_validation_does_not_prevent_replacing_secrets(microos: Run) -> None:
     assert microos("config set db 5 --secret").returncode == 0
 
 
+@pytest.mark.usefixtures("configured_logging")
 def test_a_short_trace_id_is_expanded_unless_it_is_ambiguous(
     microos: Run, application: Any
 ) -> None:
-    log.setup(console=False)
     ids = ["abcd1111" + "0" * 24, "abcd2222" + "0" * 24]
 
     for id in ids:

@@ -93,7 +93,7 @@ def test_nodes_are_restarted_suspended_and_replaced(tmp_path: Path) -> None:
         a, b, c = nodes.form(3)
 
         follow("Restart nodes", b)
-        assert follow("Find problems", b) == "nothing is wrong\n"
+        assert follow("Find problems", b) == "no problems found\n"
 
         with c.suspended():
             eventually(lambda: a.states()["c"] == "dead", "a sees c dead")

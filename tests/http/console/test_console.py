@@ -414,7 +414,7 @@ def test_dead_nodes_appear_in_the_overview(console: Console) -> None:
     console.shop.kill()
     killed = time.monotonic()
     for name in (other.name, "shop-1"):
-        problem = re.compile(rf"{name} (\(|is |has died)")
+        problem = re.compile(rf"{name} (\(|is |died)")
         expect(page.locator("main").get_by_text(problem).first).to_be_visible()
     print(f"both dead nodes have appeared within {time.monotonic() - killed:.1f} s")
 
