@@ -112,8 +112,8 @@ class Bucket(Handle, Generic[T]):
     validated against the bucket's type whenever they are written or read.
 
     In addition to the exceptions that it lists, an operation raises `TypeError` or `ValueError` for
-    an invalid argument, `LimitError` for a key that is empty or too long, and `UnauthorizedError` if
-    the authorization policy denies access to the bucket.
+    an invalid argument, `LimitError` for a key that is empty or too long, and `UnauthorizedError`
+    if the authorization policy denies access to the bucket.
 
     Reads can be cancelled safely at any time. A cancelled write may or may not take effect, as if
     it had raised `UncertainError`.

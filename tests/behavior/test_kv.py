@@ -136,7 +136,7 @@ async def test_invalid_names_and_keys_are_rejected(app: App) -> None:
             kv.bucket(name)
     for operation in operations:
         for key in ("", b"", "x" * (KV_KEY_MAX + 1), "ü" * 513):
-            with pytest.raises(LimitError, match="a key of the store has 1 to 1024 bytes, found"):
+            with pytest.raises(LimitError, match="a key must be 1 to 1024 bytes long, got"):
                 await operation(key)
         for other in (5, None, ("a", 1)):
             message = f"a key must be str or bytes, got {type(other).__name__} {other!r}; convert"
@@ -158,7 +158,7 @@ async def test_invalid_options_are_rejected(app: App) -> None:
         await things.get("k", timeout=wrong)
     with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '9'"):
         await kv.force_remove("n3", timeout=wrong)
-    with pytest.raises(TypeError, match="a version must be an int, found str '9'"):
+    with pytest.raises(TypeError, match="a version must be an int, got str '9'"):
         await things.put("k", 1, if_version=wrong)
     with pytest.raises(
         TypeError, match="expected a list of keys, got '9'; use get\\(\\) for a single key"
@@ -166,7 +166,7 @@ async def test_invalid_options_are_rejected(app: App) -> None:
         await things.get_many(wrong)
     with pytest.raises(TypeError, match="a bucket name must be a str, got int 5"):
         kv.bucket(cast(Any, 5))
-    with pytest.raises(ValueError, match="one of one, quorum, found '9'"):
+    with pytest.raises(ValueError, match="one of one, quorum, got '9'"):
         kv.bucket("things", consistency=wrong)
     with pytest.raises(ValueError, match="one of one, quorum"):
         await things.get("k", consistency=wrong)
@@ -179,13 +179,13 @@ async def test_invalid_options_are_rejected(app: App) -> None:
         with pytest.raises(ValueError, match="timeout must be positive"):
             await things.get("k", timeout=timeout)
     for version in (-1, 1 << 127, 1 << 200):
-        with pytest.raises(ValueError, match="is not a version"):
+        with pytest.raises(ValueError, match="is not a valid version"):
             await things.put("k", 1, if_version=version)
-        with pytest.raises(ValueError, match="is not a version"):
+        with pytest.raises(ValueError, match="is not a valid version"):
             await things.put("k", 1, version=version)
-        with pytest.raises(ValueError, match="is not a version"):
+        with pytest.raises(ValueError, match="is not a valid version"):
             await things.delete("k", if_version=version)
-    with pytest.raises(ValueError, match="is not a version"):
+    with pytest.raises(ValueError, match="is not a valid version"):
         await things.put("k", 1, version=0)
 
 

@@ -226,7 +226,7 @@ async def test_a_value_of_the_wrong_type_is_refused(type: Any, value: object, wh
 async def test_a_value_that_is_too_long_is_refused() -> None:
     things = Local().bucket(bytes)
 
-    with pytest.raises(LimitError, match="bucket 'things', key 'k': the value has") as refused:
+    with pytest.raises(LimitError, match="bucket 'things', key 'k': the value is") as refused:
         await things.put("k", bytes(limits.KV_VALUE_MAX))
 
     assert refused.value.reason == "size"

@@ -109,7 +109,7 @@ async def test_the_refusal_names_former_nodes_whose_names_others_have_now() -> N
     kernel = FakeKernel()
     del kernel.states[C]
 
-    with pytest.raises(RejectedError, match=f"stop it first, or use the id of a former node: {C}$"):
+    with pytest.raises(RejectedError, match=f"stop it first, or use the ID of a former node: {C}$"):
         await kv_on(kernel).force_remove("a")
     await kv_on(kernel).force_remove(C)
 

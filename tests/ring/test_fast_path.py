@@ -1,4 +1,4 @@
-"""The fast path of reads and writes: requests, results, and the fallback to `Get` and `Put`."""
+"""The fast path of reads and writes: requests, results, and the fallback to the slow path."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def kinds(harness: Harness) -> list[str]:
 
 def test_reads_ask_owners_in_the_region_of_this_node_if_these_are_enough() -> None:
     harness = non_owner()
-    near, other, far = (str(each.node) for each in harness.order(harness.slot))
+    near, other, far = (str(each.node_id) for each in harness.order(harness.slot))
 
     def asked(one: bool) -> set[str]:
         harness.asks.clear()
@@ -559,7 +559,7 @@ def test_write_without_acknowledgements_is_repeated_and_then_uncertain() -> None
     harness.wait(0.3)
 
     assert kinds(harness) == ["MultiWriteRequest"] * 3 + ["KeyWriteRequest"] * 3
-    for ask in asked:  # Only answers to the `Put` count now.
+    for ask in asked:  # Only responses to the `PutOperation` count now.
         harness.tell(
             ask, MultiWriteResponse(ReplicaCode.OK, harness.core.ring.revision, 1, bytes(1))
         )

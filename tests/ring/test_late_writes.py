@@ -26,7 +26,7 @@ def test_repair_refused_as_too_old_is_decided_by_a_ballot() -> None:
 @pytest.mark.parametrize("refusals", [2, 3])
 def test_write_repeated_after_its_key_may_have_been_deleted_is_uncertain(refusals: int) -> None:
     harness = Harness(me="d", names="abcd")
-    harness.slot = next(s for s in range(1024) if "d" not in [o.node for o in harness.order(s)])
+    harness.slot = next(s for s in range(1024) if "d" not in [o.node_id for o in harness.order(s)])
     version = int.from_bytes(version_bytes(5, 1), "big")
 
     number = harness.put(version=Version(version))

@@ -343,7 +343,7 @@ def test_copy_that_is_not_whole_has_no_vote_and_is_asked_again() -> None:
     number = harness.get()
     first, second = harness.asked
     harness.answer(first, ReplicaCode.UNSYNCED)
-    [third] = [o.node for o in harness.order(harness.slot) if o.node not in (first, second)]
+    [third] = [o.node_id for o in harness.order(harness.slot) if o.node_id not in (first, second)]
     harness.answer(second, entry=entry(5))
     assert harness.done == {}
 
@@ -540,14 +540,14 @@ def test_other_nodes_relay_to_the_first_owner_and_return_its_answer() -> None:
 def test_relay_asks_the_next_owner_if_the_first_was_not_reached() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
-    third = next(o.node for o in harness.order(harness.slot) if o.node not in ("a", "b"))
+    third = next(o.node_id for o in harness.order(harness.slot) if o.node_id not in ("a", "b"))
     harness.up("bc")
     harness.silent("a", sent=False)
     assert harness.done == {}
 
     harness.wait(0.15)
 
-    next_first = next(o.node for o in harness.order(harness.slot) if o.node != "a")
+    next_first = next(o.node_id for o in harness.order(harness.slot) if o.node_id != "a")
     if next_first == "b":
         assert all(isinstance(ask.request, PaxosPrepare) for ask in harness.asks)
         harness.answer(third)
@@ -658,7 +658,7 @@ def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
 
 
 def do(harness: Harness, name: str, *, write: bool = True, is_update: bool = False) -> None:
-    """Let another node send a `CoordinateRequest` request. The handle is the number of its letter."""
+    """Send a `CoordinateRequest` from another node. The handle is the number of its letter."""
     entry = pack_entry(NO_VERSION, expiry=0, flags=CONDITIONAL, value=b"w") if write else None
     request = CoordinateRequest(1, 1, 1, harness.slot, NAME, entry, NO_VERSION, 2000, is_update)
     assert harness.core.serve(request, owner(name).node_id, harness.now, ord(name)) is None

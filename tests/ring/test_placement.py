@@ -184,7 +184,7 @@ def test_joining_and_leaving_move_little_more_than_they_must(count: int) -> None
 GROUPS = st.lists(
     st.builds(
         RingMember,
-        node=st.sampled_from([NodeId(letter) for letter in "abcdefgh"]),
+        node_id=st.sampled_from([NodeId(letter) for letter in "abcdefgh"]),
         boot=st.integers(1, 3).map(BootId),
         weight=st.integers(1, 4),
         zone=st.sampled_from("xyz"),
