@@ -52,7 +52,7 @@ from microos.ring.entry import (
     version_to_int,
     visible_version_of,
 )
-from microos.ring.find import KeyPage
+from microos.ring.find import ScanPage
 
 K = TypeVar("K", bound=str | bytes)
 T = TypeVar("T")
@@ -302,7 +302,7 @@ class Bucket(Handle, Generic[T]):
         as_strings, wait = isinstance(prefix, str), self._resolve_timeout(timeout)
         start = _encode_key(prefix) if prefix else b""
 
-        page = KeyPage([], False)
+        page = ScanPage([], False)
 
         async def read_page(last: bytes) -> tuple[list[tuple[Any, bytes]], bytes, bool]:
             nonlocal page
@@ -313,7 +313,7 @@ class Bucket(Handle, Generic[T]):
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
             by_key = dict(zip(keys, names, strict=True))
             found = await self._read_values(by_key, self._is_consistency_one(None), wait)
-            page = KeyPage(rest, page.is_last)
+            page = ScanPage(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 
         return Scan(read_page, b"" if after is None else _encode_key(after), self._decode_value)
@@ -739,7 +739,7 @@ class Bucket(Handle, Generic[T]):
         """Atomically replace an entry with `change(entry)`."""
         raise NotImplementedError
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         """Return the next page of keys that start with `prefix` and sort after `after`."""
         raise NotImplementedError
 

@@ -32,7 +32,7 @@ from microos.ring.entry import (
     version_of,
     version_to_int,
 )
-from microos.ring.find import KeyPage
+from microos.ring.find import ScanPage
 from microos.ring.store import name_of
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ class DurableBucket(Bucket[T]):
         if not self._kernel.ring.current()[0].number:
             return
         page = await self._driver.run(f"scan {self.name}", find, deadline)
-        assert isinstance(page, KeyPage)
+        assert isinstance(page, ScanPage)
         if page.names:
             raise RejectedError(
                 f"bucket {self.name!r} has keys in memory, so it can't be opened with "
@@ -151,13 +151,13 @@ class DurableBucket(Bucket[T]):
             target = _DurableUpdateTarget(self._store, self._prefix + key)
             await self._driver.updates.update(target, target, change, time_left, run=run)
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         with self._span("scan"):
             deadline = await self._begin(wait, writes=False)
             last = self._prefix + after if after else b""
             names = await self._store.find(self._prefix + prefix, last, deadline)
         keys = [name.removeprefix(self._prefix) for name in names]
-        return KeyPage(keys, len(keys) < limits.KV_BULK_KEYS)
+        return ScanPage(keys, len(keys) < limits.KV_BULK_KEYS)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         # Errors are left to the read that follows, which also rechecks the authorization policy.

@@ -21,7 +21,7 @@ from microos.kv._losses import DataLoss, DataLossMachine
 from microos.kv._ring_bucket import RingBucket
 from microos.ring.core import StoreCore
 from microos.ring.epochs import DecommissionOwners
-from microos.ring.find import KeyPage
+from microos.ring.find import ScanPage
 from microos.ring.ring import Ring
 from microos.ring.store import SEPARATOR
 
@@ -254,13 +254,13 @@ class Kv(Handle):
         """
         deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
         found: list[str] = []
-        after, page = b"", KeyPage([], False)
+        after, page = b"", ScanPage([], False)
         while not page.is_last and len(found) < BUCKETS_MAX:
 
             def begin(core: StoreCore, now: float, after: bytes = after) -> int:
                 return core.find(b"", after, deadline=deadline, now=now)
 
-            page = cast(KeyPage, await self._driver.run("find buckets", begin, deadline))
+            page = cast(ScanPage, await self._driver.run("find buckets", begin, deadline))
             names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
             found += map(bytes.decode, names)
             # Skip past all remaining keys of the last bucket.

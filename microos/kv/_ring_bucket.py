@@ -17,7 +17,7 @@ from microos.kv._durable_machine import DurableNames
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
 from microos.ring.entry import EVICTABLE
-from microos.ring.find import KeyPage
+from microos.ring.find import ScanPage
 from microos.ring.get import UNDECIDED
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
@@ -208,7 +208,7 @@ class RingBucket(Bucket[T]):
         target = RingUpdateTarget(run_operation, slot, name, self._flags)
         await self._driver.updates.update(name, target, change, wait, run=run)
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")
         first, last = self._prefix + prefix, self._prefix + after if after else b""
         deadline = self._driver.deadline_after(wait)
@@ -217,9 +217,9 @@ class RingBucket(Bucket[T]):
             return core.find(first, last, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
-        assert isinstance(page, KeyPage)
+        assert isinstance(page, ScanPage)
         cut = len(self._prefix)
-        return KeyPage([name[cut:] for name in page.names], page.is_last)
+        return ScanPage([name[cut:] for name in page.names], page.is_last)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         self._check("kv.read")

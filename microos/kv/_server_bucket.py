@@ -48,7 +48,7 @@ from microos.ring.entry import (
     version_of,
     version_to_int,
 )
-from microos.ring.find import KeyPage
+from microos.ring.find import ScanPage
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -226,10 +226,10 @@ class ServerBucket(Bucket[T]):
             await self._sleep(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
             conflicts += 1
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         names = await self._run(lambda: {*self._server.find(self._prefix + prefix)})
         keys = sorted(name[len(self._prefix) :] for name in names)
-        return KeyPage([key for key in keys if key > after], True)
+        return ScanPage([key for key in keys if key > after], True)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         await self._sleep(WATCH_INTERVAL)

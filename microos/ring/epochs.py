@@ -241,7 +241,7 @@ class RingTransition(msgspec.Struct, frozen=True):
     state: RingState
     """The same object as before if the command had no effect."""
     result: RingCommandResult | RingCommandRejected
-    notes: tuple[RingDiagnostic, ...] = ()
+    diagnostics: tuple[RingDiagnostic, ...] = ()
 
 
 def apply(
@@ -359,15 +359,15 @@ def _propose(
     proposed = msgspec.structs.replace(state, number=command.number, members=command.members)
     after = _with_replica_sets(proposed, revision, current, next, changed, decommissioned)
     joint = sum(map(bool, next))
-    notes: list[RingDiagnostic] = [
+    diagnostics: list[RingDiagnostic] = [
         RingEpochProposed(command.number, revision, len(command.members), len(changed), joint)
     ]
     newly_decommissioned = tuple(
         owner for owner in after.decommissioned if owner not in state.decommissioned
     )
     if newly_decommissioned:
-        notes.append(OwnersDecommissioned(revision, newly_decommissioned))
-    return RingTransition(after, _result(after, len(changed)), tuple(notes))
+        diagnostics.append(OwnersDecommissioned(revision, newly_decommissioned))
+    return RingTransition(after, _result(after, len(changed)), tuple(diagnostics))
 
 
 def _decommissioned_by(
@@ -398,12 +398,12 @@ def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingT
     if not changed:
         return RingTransition(state, _result(state))
     after = _with_replica_sets(state, revision, current, next, changed, state.decommissioned)
-    notes: list[RingDiagnostic] = [SlotsSettled(revision, len(changed), sum(map(bool, next)))]
+    diagnostics: list[RingDiagnostic] = [SlotsSettled(revision, len(changed), sum(map(bool, next)))]
     lost = tuple(slot for slot in changed if slot in lossy)
     if lost:
         former = [o for slot in lost for o in state.current[slot] if o in state.decommissioned]
-        notes.append(ReplicasLost(revision, lost, tuple(sorted({*former}))))
-    return RingTransition(after, _result(after, len(changed)), tuple(notes))
+        diagnostics.append(ReplicasLost(revision, lost, tuple(sorted({*former}))))
+    return RingTransition(after, _result(after, len(changed)), tuple(diagnostics))
 
 
 # Decommissioning and pausing.

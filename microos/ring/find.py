@@ -24,7 +24,7 @@ from microos.ring.quorum import QuorumTracker
 from microos.ring.ring import SLOTS, ReplicaOwner, slots_in
 
 
-class KeyPage(NamedTuple):
+class ScanPage(NamedTuple):
     """One page of a scan, in ascending order."""
 
     names: list[bytes]
@@ -32,7 +32,7 @@ class KeyPage(NamedTuple):
 
 
 class ScanOperation(RingOperation, eq=False):
-    """Lists the names that start with the prefix in `name`. The result is a `KeyPage`."""
+    """Lists the names that start with the prefix in `name`. The result is a `ScanPage`."""
 
     after: bytes = b""
     """The last name of the previous page."""
@@ -102,10 +102,10 @@ class ScanOperation(RingOperation, eq=False):
                 return False
         return True
 
-    def _page(self) -> KeyPage:
+    def _page(self) -> ScanPage:
         responses = self._found.values()
         names = sorted({name for response in responses for name in response.names})
         ends = [response.names[-1] for response in responses if not response.is_last]
         if ends:
             names = [name for name in names if name <= min(ends)]
-        return KeyPage(names, not ends)
+        return ScanPage(names, not ends)

@@ -135,7 +135,7 @@ class PlannerEffects(msgspec.Struct, frozen=True):
 
     command: RingCommand | None = None
     """The command to submit. No other follows until `RingCommandFinished` is received."""
-    notes: tuple[PlannerDiagnostic, ...] = ()
+    diagnostics: tuple[PlannerDiagnostic, ...] = ()
 
 
 class RingPlanner:
@@ -168,7 +168,7 @@ class RingPlanner:
         self._in_flight = False
         self._deadline = inf
         self._command: RingCommand | None = None
-        self._notes: list[PlannerDiagnostic] = []
+        self._diagnostics: list[PlannerDiagnostic] = []
 
     # The core interface: receive, wake, deadline and take.
 
@@ -211,9 +211,9 @@ class RingPlanner:
 
     def take(self) -> PlannerEffects:
         """Return and clear the pending command and diagnostic events."""
-        effects = PlannerEffects(self._command, tuple(self._notes))
+        effects = PlannerEffects(self._command, tuple(self._diagnostics))
         self._command = None
-        self._notes = []
+        self._diagnostics = []
         return effects
 
     # Messages.
@@ -266,7 +266,7 @@ class RingPlanner:
             return ResumeRing() if self._may_resume(len(dead), limit, now) else None
         due = self._due(dead, now)
         if due and len(dead) + len(self._removed) > limit:
-            self._notes.append(RingRemovalsHeld(tuple(dead), limit))
+            self._diagnostics.append(RingRemovalsHeld(tuple(dead), limit))
             return PauseRing(REMOVALS)
         members = self._members(due, now) or self._members(due, inf)
         plan = (members, self._departed(members))

@@ -49,13 +49,13 @@ class Log:
         self.state = RingState()
         self.revision = Revision(0)
         self.kept = PlacementCache()
-        self.notes: list[RingDiagnostic] = []
+        self.diagnostics: list[RingDiagnostic] = []
 
     def do(self, command: RingCommand) -> RingTransition:
         self.revision = Revision(self.revision + 1)
         applied = apply(self.state, command, self.revision, self.kept)
         self.state = applied.state
-        self.notes += applied.notes
+        self.diagnostics += applied.diagnostics
         self.state.check()
         return applied
 

@@ -57,7 +57,7 @@ def test_first_epoch_is_settled_at_once() -> None:
     assert list(log.state.current) == rows("abcd")
     assert log.state.joint() == ()
     assert log.state.positions == (1,) * SLOTS
-    assert log.notes == [RingEpochProposed(1, Revision(1), 4, SLOTS, 0)]
+    assert log.diagnostics == [RingEpochProposed(1, Revision(1), 4, SLOTS, 0)]
 
 
 def test_change_makes_joint_the_slots_whose_owners_it_changes() -> None:
@@ -69,7 +69,7 @@ def test_change_makes_joint_the_slots_whose_owners_it_changes() -> None:
         assert log.state.positions[slot] == (1 if old == new else 2)
     joint = len(log.state.joint())
     assert 0 < joint < SLOTS
-    assert log.notes[-1] == RingEpochProposed(2, Revision(2), 5, joint, joint)
+    assert log.diagnostics[-1] == RingEpochProposed(2, Revision(2), 5, joint, joint)
 
 
 def test_another_order_of_the_same_owners_is_a_change() -> None:
@@ -90,7 +90,7 @@ def test_restart_changes_owners_and_not_the_table() -> None:
         renamed = tuple(owner("b", 2) if one == owner("b") else one for one in row)
         assert replica_sets[slot] == ((row,) if renamed == row else (row, renamed))
     assert log.state.decommissioned == {owner("b"): DecommissionReason.BOOT}
-    assert log.notes[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
+    assert log.diagnostics[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
 
 
 def test_newer_row_replaces_next() -> None:
@@ -213,7 +213,7 @@ def test_operator_can_declare_only_owners_gone() -> None:
 
     assert (done.count, again.count) == (1, 0)
     assert log.state.decommissioned == {owner("b"): DecommissionReason.OPERATOR}
-    assert log.notes[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
+    assert log.diagnostics[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
     assert log.state.revision == 2
     assert log.state.positions == (1,) * SLOTS
 
@@ -241,7 +241,7 @@ def test_settling_makes_next_current() -> None:
     assert all(replica_sets[slot] == (rows("abcde")[slot],) for slot in some)
     assert all(log.state.positions[slot] == 3 for slot in some)
     left = len(log.state.joint())
-    assert left and log.notes[-1] == SlotsSettled(Revision(3), 3, left)
+    assert left and log.diagnostics[-1] == SlotsSettled(Revision(3), 3, left)
 
 
 def test_settle_skips_slots_that_are_not_joint_or_have_changed() -> None:
@@ -263,7 +263,7 @@ def test_lossy_settle_names_what_is_lost() -> None:
 
     log.settle([slot], lossy=[slot, 1023])
 
-    assert log.notes[-1] == ReplicasLost(Revision(3), (slot,), (owner("a"), owner("b")))
+    assert log.diagnostics[-1] == ReplicasLost(Revision(3), (slot,), (owner("a"), owner("b")))
 
 
 # Pausing.
@@ -281,7 +281,7 @@ def test_paused_ring_settles_slots_and_refuses_proposals() -> None:
     log.done(ResumeRing())
     log.propose("abc")
 
-    pause_notes = [note for note in log.notes if isinstance(note, RingPaused | RingResumed)]
+    pause_notes = [note for note in log.diagnostics if isinstance(note, RingPaused | RingResumed)]
     assert pause_notes == [RingPaused("operator"), RingResumed()]
 
 

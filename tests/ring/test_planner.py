@@ -55,7 +55,7 @@ class Leader:
         self.views: dict[str, RingMemberView] = {}
         self.score = 0
         self.commands: list[tuple[float, RingCommand]] = []
-        self.notes: list[PlannerDiagnostic] = []
+        self.diagnostics: list[PlannerDiagnostic] = []
         self.answering = True
         for name in names:
             self.see(name)
@@ -119,7 +119,7 @@ class Leader:
         self.planner.wake(self.now)
         self.planner.check()
         effects = self.planner.take()
-        self.notes += effects.notes
+        self.diagnostics += effects.diagnostics
         if effects.command is not None:
             self.commands.append((self.now, effects.command))
             if self.answering:
@@ -415,7 +415,7 @@ def test_majority_is_not_removed_at_once() -> None:
 
     assert leader.run(60.0) == [PauseRing(REMOVALS)]
     assert leader.members() == "abcde"
-    assert leader.notes == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
+    assert leader.diagnostics == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
     assert leader.run(600.0) == []
 
 
@@ -644,7 +644,7 @@ def test_slot_that_has_lost_most_owners_settles_as_lossy() -> None:
     leader.run(1.0)
 
     assert leader.state.joint() == ()
-    lost = [note for note in leader.log.notes if isinstance(note, ReplicasLost)]
+    lost = [note for note in leader.log.diagnostics if isinstance(note, ReplicasLost)]
     assert all(note.owners == (owner("a"), owner("b")) for note in lost)
     assert sorted(slot for note in lost for slot in note.slots) == both
 
@@ -657,7 +657,7 @@ def test_one_survivor_of_two_has_every_acknowledged_write() -> None:
     leader.run(1.0)
 
     assert leader.state.joint() == ()
-    assert not [note for note in leader.log.notes if isinstance(note, ReplicasLost)]
+    assert not [note for note in leader.log.diagnostics if isinstance(note, ReplicasLost)]
 
 
 # Random schedules.

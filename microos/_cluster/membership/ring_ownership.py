@@ -85,7 +85,7 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
             raise error_from_name(
                 applied.result.error, applied.result.message, applied.result.reason
             )
-        events += applied.notes
+        events += applied.diagnostics
         return applied.result
 
     def _apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
@@ -188,7 +188,7 @@ class OwnershipProposer:
         planner.receive(self.seen(), now)
         planner.wake(now)
         effects = planner.take()
-        for note in effects.notes:
+        for note in effects.diagnostics:
             self.observe(note)
         if effects.command is None:
             return False
