@@ -238,13 +238,13 @@ def test_another_database_of_the_same_name_is_refused() -> None:
                 nursery.start_soon(serve, number)
         ((serving,),) = [{s.node for s in node.db.all()} for node in cluster.nodes[:1]]
         assert len(refused) == 2
-        assert all(f"that of node {serving!r}" in text for text in refused)
+        assert all(f"than on node {serving!r}" in text for text in refused)
         first = int(serving[1:])
         other = (first + 1) % 3
 
-        with pytest.raises(RejectedError, match="is not gone"):
+        with pytest.raises(RejectedError, match="is still served"):
             await cluster[other].db.deregister("foo")
-        with pytest.raises(RejectedError, match=r"'fo'; the known ones are: foo"):
+        with pytest.raises(RejectedError, match=r"'fo' .known databases: foo"):
             await cluster[other].db.deregister("fo")
         await cluster.stop(first)
         with pytest.raises(ConflictError, match="microos db deregister foo"):
@@ -381,7 +381,7 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
         with pytest.raises(ConflictError):
             await orders.create("o-0", Order("bob", 0), publish={"order.put": Order("bob", 0)})
 
-        with pytest.raises(RejectedError, match="programs cannot write it"):
+        with pytest.raises(RejectedError, match="can't be written directly"):
             await node.db.table("microos_outbox", database="bar").delete("a")
 
         # The events are stored, but the outbox still has them.

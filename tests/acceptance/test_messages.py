@@ -186,5 +186,5 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
     )
 
     failed = [note.what.error for note in cluster.notes if isinstance(note.what, MessageFailed)]
-    assert len([error for error in failed if "too many messages" in error]) == 1
-    assert len([error for error in failed if "did not end within 30 s" in error]) == 1024
+    assert len([error for error in failed if "is overloaded" in error]) == 1
+    assert len([error for error in failed if "timed out after 30 s" in error]) == 1024

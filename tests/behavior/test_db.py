@@ -71,7 +71,7 @@ async def test_a_record_of_another_type_does_not_hide_the_others(app: App) -> No
     assert [each.id for each in page] == ["o-0", "o-2"]
     assert list(page.unreadable) == ["o-1"]
     scanned: list[str] = []
-    with pytest.raises(RejectedError, match="record 'o-1': it is not a valid Order"):
+    with pytest.raises(RejectedError, match="record 'o-1': the stored value is not a valid Order"):
         async for id, _ in orders.scan(customer="ann"):
             scanned.append(id)
     assert scanned == ["o-0", "o-2"]

@@ -305,11 +305,11 @@ def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
     for where in ({"n": "1"}, {"n": True}, {"s": 1}, {"n__prefix": "1"}, {"other": 1}, {"s": "\0"}):
         with pytest.raises(RejectedError, match="table 'kinds'"):
             database.search(schema, SearchRequest(where))
-    with pytest.raises(RejectedError, match="does not fit"):
+    with pytest.raises(RejectedError, match="doesn't match the table's schema"):
         put(database, TableSchema("kinds"), "b", {"n": "1"})
     with pytest.raises(RejectedError, match="outside the years 1 to 9999"):
         put(database, TableSchema("times", {"t": "time"}), "b", {"t": "0001-01-01T00:00:00+01:00"})
-    with pytest.raises(RejectedError, match="the field 'n' contains values of kind integer"):
+    with pytest.raises(RejectedError, match="the field 'n' is stored as integer"):
         database.read(TableSchema("kinds", {"n": "text"}), "a")
     with pytest.raises(RejectedError, match=r"no table 'kind'; its tables are: .*kinds"):
         database.read(TableSchema("kind"), "a")

@@ -142,7 +142,7 @@ def test_cassandra_refuses_searches_that_read_too_many_rows(
         SearchRequest({"customer__prefix": "x"}),
         SearchRequest({"total": None}),
     ):
-        with pytest.raises(RejectedError, match="add a condition with an exact value"):
+        with pytest.raises(RejectedError, match="add an equality condition"):
             database.search(schema, search)
     found = database.search(schema, SearchRequest({"customer": "ann"}, "total", reverse=True))
     assert [row.id for row in found.rows] == ["4", "3", "2", "1", "0"]
@@ -168,11 +168,11 @@ def test_a_missing_driver_is_named(kind: str, monkeypatch: pytest.MonkeyPatch) -
 
 def test_wrong_urls_are_refused_without_their_passwords() -> None:
     for url, fault in (
-        ("cassandra://shop:secret@db", "ends with its keyspace"),
-        ("cassandra://shop:se/cret@db/shop", "another form"),
+        ("cassandra://shop:secret@db", "must end with the keyspace"),
+        ("cassandra://shop:se/cret@db/shop", "for TLS; percent-encode"),
         ("opensearch+tls://shop:secret@db", r"or opensearch\+https://… for TLS"),
-        ("opensearch://shop:secret@db:port", "another form"),
-        ("opensearch://shop:secret@db/Shop", "small letters"),
+        ("opensearch://shop:secret@db:port", "for TLS; percent-encode"),
+        ("opensearch://shop:secret@db/Shop", "lowercase letters"),
     ):
         with pytest.raises(ValueError, match=fault) as refused:
             open_backend(url, 1)

@@ -27,7 +27,7 @@ async def test_another_file_is_refused_until_the_name_was_freed(
 
     async def replace() -> None:
         await becomes("critical")
-        with pytest.raises(UnavailableError, match="another one than before"):
+        with pytest.raises(UnavailableError, match="a different database than before"):
             await orders.count()
         await node.db.deregister("shop")
         await becomes("passing")
@@ -45,7 +45,7 @@ async def test_another_file_is_refused_until_the_name_was_freed(
             await replace()
 
             await orders.create("o-1", {})
-            with pytest.raises(RejectedError, match="is not gone"):
+            with pytest.raises(RejectedError, match="is still served"):
                 await node.db.deregister("shop")
             file.unlink()
             await replace()

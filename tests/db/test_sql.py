@@ -351,10 +351,10 @@ def test_a_missing_driver_is_named(kind: str, driver: str, monkeypatch: pytest.M
 def test_wrong_urls_are_refused_without_their_passwords() -> None:
     for url, fault in (
         ("postgresql://shop:secret@db", "no database"),
-        ("postgresql://shop:se/cret@db:port/shop", "another form"),
+        ("postgresql://shop:se/cret@db:port/shop", "a different form"),
         ("mysql://shop:secret@db", "no database"),
-        ("mysql://shop:se/cret@db:port/shop", "another form"),
-        ("mysql://shop:12/cret@db/shop", "another form"),
+        ("mysql://shop:se/cret@db:port/shop", "a different form"),
+        ("mysql://shop:12/cret@db/shop", "a different form"),
         ("mysql://shop:secret@db/shop?sslmode=require", "unexpected keyword argument 'sslmode'"),
     ):
         with pytest.raises(ValueError, match=fault) as refused:

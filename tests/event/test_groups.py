@@ -332,6 +332,6 @@ def test_member_with_other_topics_joins_only_an_empty_group() -> None:
     assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
     refused = join(3, "order.placed")
     assert isinstance(refused, CommandRejected)
-    assert "'g' has members with other topics: order.paid, order.placed" in refused.message
+    assert "'g' has consumers with different topics: order.paid, order.placed" in refused.message
     machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()

@@ -176,7 +176,7 @@ def test_events_in_the_log_conform() -> None:
         with pytest.raises(ValueError, match=r"'small\.\*' is not a topic"):
             await cluster[0].event.retention(quotas={"small.*": 1500})
         small = cluster[3].event.topic("small", bytes)
-        with pytest.raises(LimitError, match="its quota is 1500"):
+        with pytest.raises(LimitError, match="its quota of 1500 bytes"):
             await small.publish_many([bytes(1000), bytes(1000)])
         assert await cluster[0].event.search("small") == []
 
@@ -298,7 +298,7 @@ async def test_publishing_to_a_redis_that_hangs_ends_in_time(server: Server) -> 
         topic = member.event.topic("order.placed", int)
         await topic.publish(1)
         server.process.send_signal(signal.SIGSTOP)
-        with pytest.raises(UncertainError, match="no answer within"):
+        with pytest.raises(UncertainError, match="no response within"):
             await topic.publish(2, timeout=0.5)
         with pytest.raises(UnavailableError, match="nothing was sent"):
             await topic.publish(3, timeout=0.5)
@@ -387,7 +387,7 @@ async def test_redis_stores_all_events_or_none_and_removes_old_ones(server: Serv
             await topic.publish_many([b"", b""])
         redis.config_set("maxmemory", 0)
         assert await member.event.search() == []
-        with pytest.raises(RejectedError, match="quotas of topics need the log"):
+        with pytest.raises(RejectedError, match="topic quotas aren't supported"):
             await client.event.retention(quotas={"order.placed": 1})
 
         stream, state = member.event._store._stream, member.event._store._state  # type: ignore[attr-defined]
@@ -417,7 +417,7 @@ async def test_publishing_is_uncertain_if_the_answer_is_missing() -> None:
         port = listener.socket.getsockname()[1]
         settings = Settings.local(event={"backend": f"redis://127.0.0.1:{port}?protocol=2"})
         async with microos.open(settings=settings) as node:
-            with pytest.raises(UncertainError, match="can be published again with the same one"):
+            with pytest.raises(UncertainError, match="safe to republish those that have an `id`"):
                 await node.event.topic("order.placed", int).publish(1)
         assert len(requests) == 1
         nursery.cancel_scope.cancel()

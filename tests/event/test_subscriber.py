@@ -95,7 +95,7 @@ def test_json_that_handlers_cannot_get_becomes_a_dead_letter() -> None:
         await cluster.wait_until(lambda: found == [5, 1 << 64], 1.0)
         (letter,) = await cluster[0].event.search("order.placed.dlq")
         assert letter.value == b"{"
-        assert "cannot get the value of the event" in letter.metadata["microos.reason"]
+        assert "cannot decode the event" in letter.metadata["microos.reason"]
 
     run_cluster(scenario, 1, services=lambda _: [mailer])
 
@@ -214,7 +214,9 @@ async def test_handlers_of_one_program_cannot_share_a_group_with_different_topic
     @mailer.on("order.paid", group="mailer", durable=True)
     async def thank(value: int) -> None: ...
 
-    with pytest.raises(ValueError, match=r"mailer.thank and mailer.confirm are in group 'mailer'"):
+    with pytest.raises(
+        ValueError, match=r"mailer.thank and mailer.confirm are both in group 'mailer'"
+    ):
         async with microos.open(mailer, settings=Settings.local()):
             pass
 

@@ -32,13 +32,15 @@ def test_events_of_microos_and_dead_letters_are_selected_only_by_name() -> None:
 
 @pytest.mark.parametrize("topic", ["", "a..b", ".a", "a.", "a.*", "x" * 257])
 def test_invalid_topic_is_refused(topic: str) -> None:
-    with pytest.raises(ValueError, match=r"a topic is words joined by dots|only subscriptions"):
+    with pytest.raises(
+        ValueError, match=r"a topic must be a dot-separated name|only subscriptions"
+    ):
         check_topic(topic)
 
 
 @pytest.mark.parametrize("pattern", ["", "a..b", "a*", "a.***", "x" * 257])
 def test_invalid_pattern_is_refused(pattern: str) -> None:
-    with pytest.raises(ValueError, match=r"words joined by dots|replaces whole words"):
+    with pytest.raises(ValueError, match=r"a dot-separated name|must be a whole segment"):
         check_patterns([pattern])
 
 

@@ -129,7 +129,7 @@ def test_invalid_subscriptions_are_refused_when_declared() -> None:
         service.on("order.*", durable=True)
     with pytest.raises(ValueError, match='start must be "earliest" or "latest"'):
         service.on("order.*", durable=True, group="mail", start="new")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match=r"'order.#': to select all topics below, write `\*\*`"):
+    with pytest.raises(ValueError, match=r"'order.#': use `\*\*` to match all subtopics"):
         service.on("order.#")
     with pytest.raises(ValueError, match=r"mail: expected 1 to 65536 attempts, got 0"):
         service.on("order.*", durable=True, attempts=0)
