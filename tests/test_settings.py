@@ -145,7 +145,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
         f"nmae ({file}): no such setting; did you mean name?",
         f"raft ({file}): expected a section [raft], got 1",
         f"gossip.probe_interval ({file}): expected a number > 0, got 'often'",
-        "raft.voters (MICROOS_RAFT__VOTERS): expected a whole number, got 'x'",
+        "raft.voters (MICROOS_RAFT__VOTERS): expected an integer, got 'x'",
         "bootstrap (argument): expected one of seeds, solo, join, tokens, got 'maybe'",
         "preset (argument): expected one of local, lan, wan, got []",
         "bind: expected HOST:PORT, got 'x'",
@@ -199,7 +199,7 @@ def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
         "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
         "or bind 127.0.0.1",
         "cluster: listening on the non-loopback address 10.0.0.5 requires a cluster label, "
-        "found the default 'local'; set cluster",
+        "got the default 'local'; set cluster",
     )
     assert len(faults(bind="example.org:1", cluster="shop")) == 1
     assert len(faults(bind="10.0.0.5:7946", secret=KEY)) == 1

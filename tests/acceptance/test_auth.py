@@ -138,7 +138,7 @@ def hashes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         compared.append(secret)
         return original(secret, hash)
 
-    monkeypatch.setattr(passwords, "fits", fits)
+    monkeypatch.setattr(passwords, "verify_secret", fits)
     return compared
 
 

@@ -24,7 +24,7 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
         compared.append(secret)
         return secret == "right"
 
-    monkeypatch.setattr(passwords, "fits", fits)
+    monkeypatch.setattr(passwords, "verify_secret", fits)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

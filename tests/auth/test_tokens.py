@@ -111,7 +111,7 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "expired": ("expired", lambda issuer: issuer.signed(exp=NOW - 30)),
     "never ends": ("claims are malformed", lambda issuer: issuer.signed(exp=None)),
     "deleted account": ("changed or deleted", lambda issuer: issuer.signed(sub="bob", rev=-1)),
-    "too long": ("more than 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
+    "too long": ("longer than 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
 }
 
 

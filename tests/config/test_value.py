@@ -105,7 +105,7 @@ async def test_a_value_that_was_set_comes_back(
     [
         (Limits, None, "expected Limits, got None"),
         (Limits, Limits("3"), "invalid Limits: Expected `int`, got `str`"),  # type: ignore[arg-type]
-        (int | None, "3", r"expected int \| None, found str"),
+        (int | None, "3", r"expected int \| None, got str"),
         (Any, object(), "cannot encode the value: object objects"),
         (Any, "\ud800", "cannot encode the value: a string contains a lone surrogate"),
     ],
