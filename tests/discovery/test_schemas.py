@@ -71,7 +71,7 @@ def test_oversized_schema_and_too_many_endpoints_are_refused() -> None:
     with pytest.raises(LimitError, match=r"bytes in the schema of shop\.place"):
         members.discovery.announce("shop", schemas={"place": bytes(limits.SCHEMA_MAX + 1)})
     for endpoints, schemas in ((1025, 0), (0, 1025)):
-        with pytest.raises(LimitError, match="expected at most 1024 endpoints of 'shop'"):
+        with pytest.raises(LimitError, match="expected at most 1024 endpoints in 'shop'"):
             members.discovery.announce(
                 "shop",
                 endpoints=tuple(map(str, range(endpoints))),

@@ -31,7 +31,7 @@ def test_an_error_names_the_field_with_the_invalid_value(
     for value in values:
         with pytest.raises(ValueError, match=rf"^{kind.__name__}\.{field} must be .+, got ") as e:
             kind(**{field: value})
-        assert str(e.value).endswith(f"found {value!r}")
+        assert str(e.value).endswith(f"got {value!r}")
 
 
 def test_the_limits_of_the_ranges_are_valid() -> None:

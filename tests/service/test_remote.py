@@ -96,7 +96,7 @@ def test_an_answer_of_another_type_names_both_declarations() -> None:
 
 @pytest.mark.parametrize("name", ["charge", ".charge", "payments.", "", "p." + "c" * 128])
 def test_a_name_without_service_and_function_is_refused(name: str) -> None:
-    with pytest.raises(ValueError, match=r"is named service\.function, in at most 128"):
+    with pytest.raises(ValueError, match=r"form service\.function with at most 128"):
         remote(name, returns=int)
 
 
