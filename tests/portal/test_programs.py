@@ -199,7 +199,7 @@ def test_a_forked_process_keeps_neither_port_nor_data_directory() -> None:
         "os.kill(child, signal.SIGKILL)\n"
     )
 
-    assert "is used in" in printed
+    assert "is being used in" in printed
     assert "or from microos.blocking.lazy" in printed
     assert printed.splitlines()[-1].startswith("127.0.0.1:")
 
