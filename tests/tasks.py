@@ -18,7 +18,7 @@ def running_tasks() -> Counter[str]:
     while todo:
         task = todo.pop()
         assert task is not None
-        if not task.name.endswith("Workers._work"):
+        if not task.name.endswith("TaskPool._work"):
             found[task.name] += 1
         todo.extend(child for nursery in task.child_nurseries for child in nursery.child_tasks)
     return found
