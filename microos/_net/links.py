@@ -236,7 +236,7 @@ class LinkManager:
                 result = await self._connect(address, node_id)
         finally:
             self._dialing -= 1
-        self.counters["links.dialled" if result.outcome == "ok" else "links.dials_failed"] += 1
+        self.counters["links.dialed" if result.outcome == "ok" else "links.dials_failed"] += 1
         return result
 
     def close(self, node_id: NodeId, reason: str) -> None:
@@ -738,9 +738,7 @@ class LinkManager:
         self.on_note(ForeignTraffic(source, what))
 
     def _note_exhausted(self) -> None:
-        """Count a connection that was rejected to save file descriptors, and report it
-        sparingly.
-        """
+        """Count and occasionally report a connection rejected to save file descriptors."""
         self.counters["links.refused"] += 1
         now = self.clock.now()
         if now >= self._exhausted_until:

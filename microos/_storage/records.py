@@ -121,7 +121,7 @@ class SegmentContents(msgspec.Struct, frozen=True):
     """The offset just past the last valid batch."""
     used: int
     """The offset just past the last nonzero byte. It exceeds `end` only if torn or corrupt."""
-    damaged: int | None
+    corrupt_at: int | None
     """The offset of corruption that power loss can't explain, or None if there is none."""
 
 

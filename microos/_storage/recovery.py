@@ -170,9 +170,9 @@ def _read(
         if previous is not None and header.previous != seal:
             raise _corruption_error(name, 56, "the CRC of the seal before it")
         contents = read_segment(segments[name], header.salt)
-        if contents.damaged is not None or not contents.batches:
+        if contents.corrupt_at is not None or not contents.batches:
             # The first batch is synced before the segment is renamed, so it can't be missing.
-            raise _corruption_error(name, contents.damaged or HEADER_SIZE, "an intact record")
+            raise _corruption_error(name, contents.corrupt_at or HEADER_SIZE, "an intact record")
         seal = _seal_crc(header, contents)
         if name != names[-1] and (seal is None or contents.used > contents.end):
             raise _corruption_error(name, contents.end, "the seal of a full segment")

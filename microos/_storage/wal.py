@@ -120,9 +120,7 @@ class WriteAheadLog:
         self._written = HardState()
         """The hard state on disk. `_hard_state` may have a newer commit index."""
         self._entries_dropped = False
-        """Whether entries were lost to a full disk, so that later commit indexes may refer to
-        them.
-        """
+        """Whether a full disk dropped entries, which later commit indexes may refer to."""
         self._mark: SnapshotMark | None = None
 
         self._highest: dict[int, Index] = {}

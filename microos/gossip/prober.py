@@ -351,9 +351,7 @@ class Prober:
         self._discard_probes()
 
     def discard_all(self) -> None:
-        """Discard all probes and relays after a stall, which has made their timeouts
-        meaningless.
-        """
+        """Discard all probes and relays, whose timeouts are meaningless after a stall."""
         self._discard_probes()
         for seq in list(self.relays):
             self._end_relay(seq)

@@ -168,9 +168,9 @@ class CompositeMachine:
         """Apply a command unless it is a duplicate, and return its result (dissertation §6.3)."""
         if command.session == 0:
             return self._without_session(command, stamp, events)
-        answer = self._sessions.admit(command)
-        if answer is not None:
-            return answer
+        response = self._sessions.admit(command)
+        if response is not None:
+            return response
         return self._sessions.cache_result(command, self._perform(command, stamp, events))
 
     def _without_session(

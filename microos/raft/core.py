@@ -443,9 +443,7 @@ class Raft:
         self._dispatch(message, sender)
 
     def _is_member(self, node_id: NodeId) -> bool:
-        """Return whether the node is in the latest configuration or is being told of its
-        removal.
-        """
+        """Return whether the node is a member, or is still being told of its removal."""
         if self.leadership is not None:
             return node_id in self.leadership.replication.progress
         return node_id in self.configuration.members()

@@ -87,9 +87,7 @@ class VoteRequest(_BaseVoteRequest, frozen=True, tag=3):
     """Requests a vote in this term (RequestVote, §3.4)."""
 
     force: bool = False
-    """Whether this election is part of a leadership transfer, which overrides the leader's
-    lease.
-    """
+    """Whether this is a leadership transfer, which overrides the leader's lease."""
 
 
 class VoteResponse(_BaseVoteResponse, frozen=True, tag=4):

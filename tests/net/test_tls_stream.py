@@ -264,7 +264,7 @@ async def test_member_with_another_kind_of_key_is_rejected(autojump_clock: MockC
 
     _, at_acceptor = await handshake(session, tls("n2").accept())
 
-    assert "expected a certificate with an Ed25519 key" in str(at_acceptor)
+    assert "public key isn't an Ed25519 key" in str(at_acceptor)
     assert reason_of(at_acceptor) == "unauthenticated"
 
 

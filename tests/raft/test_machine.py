@@ -92,9 +92,11 @@ def test_a_snapshot_restores_the_state_and_an_empty_one_resets_it() -> None:
 
 def test_no_feature_converts_commands_or_rejections_itself() -> None:
     # Machine 0, which holds the sessions, is part of the log itself.
-    assert files_matching(r"from microos\.raft\.machine import .*\b[Rr]efused\b") <= {
+    assert files_matching(
+        r"from microos\.raft\.machine import .*\b(CommandRejected|rejected)\b"
+    ) <= {
         "raft/composite.py",
         "raft/sessions.py",
         "_cluster/consensus/sessions.py",
     }
-    assert files_matching(r"\bOutcome\((result|encode|refused)") == {"raft/machine.py"}
+    assert files_matching(r"\bCommandOutcome\((result|encode|rejected)") == {"raft/machine.py"}

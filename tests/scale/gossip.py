@@ -142,9 +142,8 @@ class Nodes:
             elif isinstance(message, bytes):
                 core.receive_batch(_decode(message), sender, self.now)
             else:
-                core.receive(
-                    message, None if isinstance(message, DialCompleted) else sender, self.now
-                )  # type: ignore[arg-type]
+                source = None if isinstance(message, DialCompleted) else sender
+                core.receive(message, source, self.now)  # type: ignore[arg-type]
             self._perform(number)
             if until():
                 return

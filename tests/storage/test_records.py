@@ -41,7 +41,7 @@ def test_batches_round_trip(written: list[list[WalRecord]]) -> None:
     contents = read_segment(segment(written), SALT)
 
     assert [list(batch.records) for batch in contents.batches] == written
-    assert contents.damaged is None
+    assert contents.corrupt_at is None
     assert contents.end == contents.used == len(segment(written, 0))
 
 
@@ -59,7 +59,7 @@ def test_torn_batch_is_read_completely_or_not_at_all(
 
     found = [list(batch.records) for batch in contents.batches]
     assert found in (earlier, [*earlier, last])
-    assert contents.damaged is None
+    assert contents.corrupt_at is None
 
 
 def torn_write(data: bytes, offset: int, written: bytes, seed: int) -> bytes:
@@ -92,7 +92,7 @@ def test_changed_byte_is_reported_as_damage(
 
     found = [list(batch.records) for batch in contents.batches]
     zeroed = any(bytes(256) in record.payload for record in written[-1])
-    assert found == written or contents.damaged is not None or zeroed
+    assert found == written or contents.corrupt_at is not None or zeroed
 
 
 def test_partly_zeroed_torn_end_is_not_damage() -> None:
@@ -107,7 +107,7 @@ def test_partly_zeroed_torn_end_is_not_damage() -> None:
     for cleared in range(16, 20):
         torn[start : start + cleared] = bytes(cleared)
         contents = read_segment(bytes(torn), SALT)
-        assert contents.damaged is None
+        assert contents.corrupt_at is None
         assert contents.end == start
 
 
@@ -119,7 +119,7 @@ def test_a_value_that_looks_like_a_log_does_not_make_a_torn_end_damaged() -> Non
 
     for lost in range(40, len(written) // 2, 200):
         contents = read_segment((earlier + written[:-lost]).ljust(SIZE, b"\0"), SALT)
-        assert (contents.damaged, contents.end) == (None, len(earlier))
+        assert (contents.corrupt_at, contents.end) == (None, len(earlier))
 
 
 def test_zeroed_sector_before_a_later_batch_is_damage() -> None:
@@ -131,7 +131,7 @@ def test_zeroed_sector_before_a_later_batch_is_damage() -> None:
 
     contents = read_segment(bytes(data), SALT)
 
-    assert contents.damaged == start == contents.end
+    assert contents.corrupt_at == start == contents.end
 
 
 def test_records_of_another_segment_are_ignored() -> None:

@@ -527,7 +527,7 @@ async def test_torn_end_is_removed_and_saved() -> None:
 
 @pytest.mark.parametrize(
     "changed",
-    [{"node": OTHER}, {"cluster": b"d" * 16}, {"epoch": 2}],
+    [{"node_id": OTHER}, {"cluster": b"d" * 16}, {"epoch": 2}],
     ids=["node", "cluster", "epoch"],
 )
 async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> None:
