@@ -217,8 +217,8 @@ class CassandraBackend:
         values = {name: UNSET_VALUE if v is None else v for name, v in values.items()}
         placeholders = ", ".join("?" * len(values))
         return self._execute_conditional(
-            f'INSERT INTO {self._path(write.table)} ({_quoted(values)}, "_id") VALUES ({placeholders}, ?) '
-            "IF NOT EXISTS",
+            f'INSERT INTO {self._path(write.table)} ({_quoted(values)}, "_id") '
+            f"VALUES ({placeholders}, ?) IF NOT EXISTS",
             row.id,
             [*values.values(), row.id],
         )

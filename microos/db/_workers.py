@@ -31,7 +31,7 @@ R = TypeVar("R")
 class _DatabaseJob:
     """A function to run, and eventually its result or exception."""
 
-    __slots__ = ("error", "function", "has_ended", "done", "result")
+    __slots__ = ("done", "error", "function", "has_ended", "result")
 
     def __init__(self, function: Callable[[], Any]) -> None:
         self.function = function

@@ -130,7 +130,7 @@ def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> N
                 case "crash" | "silent crash":
                     cluster.crash(leader, silent=fault != "crash")
                 case "pause":
-                    cluster.delay(leader, 3 * TTL)
+                    cluster.pause(leader, 3 * TTL)
                     paused.add(ledger.writes[-1].token)
                 case "partition":
                     cluster.partition([leader], [n for n in range(3) if n != leader])
@@ -198,7 +198,7 @@ def test_a_client_that_stops_waits_until_its_resignation_is_committed(seed: int)
         await cluster.wait_until(lambda: bool(ledger.writes), 5.0, "the task runs")
         await start_client(cluster, 2)
         await cluster.sleep(1.0)
-        cluster.delay(0, 0.7)
+        cluster.pause(0, 0.7)
         await cluster.stop(1)
         await cluster.wait_until(partial(ledger.has_left, 1), 1.0, "the task moves")
 
