@@ -305,7 +305,7 @@ class StoreCore:
         return number
 
     def find(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
-        """Start a key scan and return its number. The result is a `KeyPage`."""
+        """Start a key scan and return its number. The result is a `ScanPage`."""
         number = self._take_number(now)
         self.start(ScanOperation(self, number, 0, prefix, deadline, after=after))
         return number
