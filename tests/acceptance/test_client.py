@@ -226,7 +226,7 @@ def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
             super().__init__(machines, members_only)
             copies.append(self.index)
 
-    monkeypatch.setattr(streamer, "_Snapshot", Snapshot)
+    monkeypatch.setattr(streamer, "_SharedSnapshot", Snapshot)
 
 
 def test_streams_to_clients_share_one_copy_of_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
