@@ -96,10 +96,17 @@ def is_in_region(zone: str, own: str) -> bool:
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """The address on which a node listens, for both datagrams and streams."""
+    """The address on which a node listens, for both datagrams and streams.
+
+    Example:
+        >>> str(microos.discovery.Address("::1", 7946))
+        '[::1]:7946'
+    """
 
     host: str
+    """An IP address or host name, without brackets."""
     port: int
+    """The port number, which is the same for TCP and UDP."""
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

@@ -32,7 +32,21 @@ Done_co = TypeVar("Done_co", covariant=True)
 
 
 class CachedFunction(Protocol[P, R_co, Done_co]):
-    """A function decorated with `cached`. Await its methods if it is an `async def` function."""
+    """A function decorated with `cached`. Await its methods if it is an `async def` function.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> prices = {"book": 10}
+        >>> @microos.cached(ttl=60.0)
+        ... async def price(item: str) -> int:
+        ...     return prices[item]
+        >>> await price("book")
+        10
+        >>> prices["book"] = 12
+        >>> await price.invalidate("book")
+        >>> await price("book")
+        12
+    """
 
     __name__: str
 
@@ -44,13 +58,20 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
         Once this returns, no new call gets a result whose computation started before it was called.
         For a method, call it through the class: `Shop.price.invalidate(shop, "book")`.
 
+        Args:
+            args: The positional arguments of the call to invalidate.
+            kwargs: Its keyword arguments.
+
         Raises:
             UnavailableError, UncertainError: If the store failed, in which case the result may
                 still be cached. It is safe to retry, as it is after a cancellation.
         """
 
     def clear(self) -> Done_co:
-        """Invalidate all of the function's results, in time proportional to their number."""
+        """Invalidate all of the function's results, in time proportional to their number.
+
+        It returns once they have been removed, and raises the same errors as `invalidate`.
+        """
 
     @overload
     def __get__(self, instance: None, owner: type, /) -> Self: ...
@@ -61,7 +82,14 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
 
 
 class CacheDecorator(Protocol):
-    """The decorator that `microos.cached` returns."""
+    """The decorator that `microos.cached` returns. It can be applied to several functions.
+
+    Example:
+        >>> hourly = microos.cached(ttl=3600.0)
+        >>> @hourly
+        ... async def exchange_rate(currency: str) -> float:
+        ...     return 1.08
+    """
 
     @overload
     def __call__(  # type: ignore[overload-overlap]

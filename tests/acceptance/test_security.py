@@ -346,7 +346,7 @@ def test_no_key_is_built_in() -> None:
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7946", "10.0.0.5:7946", "[::]:7946"])
 def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: str) -> None:
-    with pytest.raises(SettingsError, match="non-loopback address .* requires a cluster secret"):
+    with pytest.raises(SettingsError, match=r"non-loopback address .* requires a cluster secret"):
         Settings.load(None, {}, bind=bind, cluster="shop")
 
     Settings.load(None, {}, bind=bind, cluster="shop", secret=A, advertise="10.0.0.5:0")

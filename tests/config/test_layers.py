@@ -299,6 +299,6 @@ async def test_overrides_are_bounded(
 
     with pytest.raises(LimitError, match="clear some first"):
         config.override("b", 1)
-    with pytest.raises(LimitError, match="at most"):
+    with pytest.raises(LimitError, match="exceeds the limit"):
         config.override("a", "x" * limits.DOCUMENT_MAX)
     assert config.get("a") == 2

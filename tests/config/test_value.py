@@ -147,7 +147,7 @@ async def test_a_mistyped_value_is_reported_once_and_the_last_valid_one_stays_in
     nursery: trio.Nursery,
 ) -> None:
     node, notes = OneNode(nursery), []
-    node.runtime.observe = lambda source, note: notes.append((note.path, note.why))
+    node.runtime.observe = lambda source, note: notes.append((note.path, note.reason))
     path, field = "orders.limits", "orders.limits.per_minute"
 
     assert node.config.value(path, Limits).current == Limits(600)
