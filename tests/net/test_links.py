@@ -58,7 +58,7 @@ async def test_link_carries_frames_in_both_directions(
     b.send(a, b"answer")
     await until(lambda: a.bodies == [b"answer"])
 
-    assert b.count("dialled") == 0
+    assert b.count("dialed") == 0
 
 
 async def test_frames_arrive_in_order(sim: Simulation, autojump_clock: MockClock) -> None:
