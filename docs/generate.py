@@ -29,14 +29,14 @@ SETTINGS = """\
 
 Generated from `microos/settings.py` by `make docs`. Do not edit.
 
-A node reads its settings once, at its start. If any are wrong, it reports all of them and does not
-start. Each source overrides the ones before it:
+A node reads its settings once, at startup. If any are invalid, it reports all of them and doesn't
+start. Each of these sources overrides the ones before it:
 
 1. **Preset**: `local`, `lan` or `wan`. The default is `local` if the node is bound to a loopback
-   address, else `lan`.
+   address, and `lan` otherwise.
 2. **File**: `microos.toml` in the working directory, or the file given with `--settings FILE`.
-3. **Environment**: variables such as `MICROOS_BIND` and `MICROOS_RAFT__VOTERS`. Two underscores
-   follow the name of a section. Items of a list are separated by commas.
+3. **Environment**: variables such as `MICROOS_BIND` and `MICROOS_RAFT__VOTERS`. A double underscore
+   separates a section from its field, and commas separate list items.
 4. **Arguments**: options of `microos-node`, or arguments of `Settings.load()`.
 
 In Python, `Settings.local()`, `Settings.lan()` and `Settings.wan()` use only the preset and their

@@ -654,7 +654,7 @@ CANARIES = (
         name="accepts-a-refresh-token-again",
         breaks="An old refresh token, which a thief may have, still works.",
         module="microos.auth._machine",
-        text="        if command.refresh != login.refresh and not is_repetition:\n",
+        text="        if command.refresh != login.refresh and not is_retry:\n",
         replacement="        if False:\n",
         scenario="logins",
         dies=("safety auth.refreshed_again",),
