@@ -52,4 +52,4 @@ def test_a_group_waits_for_events_that_no_node_can_send_now(
     cluster = run_cluster(scenario, 1, services=lambda number: [mailer])
 
     failures = [note.what for note in cluster.notes if isinstance(note.what, MessageFailed)]
-    assert any("events are missing" in failure.error for failure in failures)
+    assert any("older events were skipped" in failure.error for failure in failures)
