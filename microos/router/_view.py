@@ -1,8 +1,8 @@
 """This node's view of the services that it calls.
 
-    ServiceView          one service: its instances, their load, and the retry budget
-     └─ EndpointView     one endpoint: its policy, circuit breakers, latency and statistics
-         └─ CallAttempt  one request to one instance
+    ServiceView           one service: its instances, their load, and the retry budget
+     └─ EndpointView      one endpoint: its policy, circuit breakers, latency and statistics
+         └─ RoutedAttempt one request to one instance
 
 An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
 were ordinary middleware, it would miss timeouts imposed further out (moleculer#1202).
