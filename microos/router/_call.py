@@ -38,7 +38,7 @@ from microos.router._middleware import (
 )
 from microos.router._retry import RetryState, lacks_endpoint, never_started
 from microos.router._selection import InstanceSelector
-from microos.router._view import CallAttempt, EndpointView
+from microos.router._view import EndpointView, RoutedAttempt
 from microos.rpc.messages import COMMAND, ResponseFrame
 from microos.rpc.metadata import Metadata
 
@@ -234,7 +234,7 @@ class CallDispatcher:
             if candidate is None:
                 assert retry_state.last is not None
                 raise retry_state.final_error(retry_state.last)
-            attempt = CallAttempt(endpoint, candidate, now)
+            attempt = RoutedAttempt(endpoint, candidate, now)
             call.attempt += 1
             call.instance = attempt.instance
             try:
@@ -272,7 +272,7 @@ class CallDispatcher:
         body: bytes,
         endpoint: EndpointView,
         retry_state: RetryState,
-        attempt: CallAttempt,
+        attempt: RoutedAttempt,
     ) -> Any:
         """Make one attempt, wrapped in the `attempt` middleware."""
 
@@ -295,7 +295,7 @@ class CallDispatcher:
         body: bytes,
         endpoint: EndpointView,
         retry_state: RetryState,
-        attempt: CallAttempt,
+        attempt: RoutedAttempt,
     ) -> Any:
         """Send the request, and report its outcome to the balancer, circuit breaker and span.
 
@@ -360,7 +360,7 @@ class CallDispatcher:
         body: bytes,
         endpoint: EndpointView,
         retry_state: RetryState,
-        attempt: CallAttempt,
+        attempt: RoutedAttempt,
     ) -> ResponseFrame:
         """Send the request, and hedge it if the response is overdue."""
         waiter = OutcomeWaiter()
@@ -417,7 +417,7 @@ def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: Retr
 
 
 def _record_failure(
-    call: OutgoingCall, attempt: CallAttempt, error: BaseException, now: float
+    call: OutgoingCall, attempt: RoutedAttempt, error: BaseException, now: float
 ) -> BaseException:
     """Record a failed attempt and return the error to raise."""
     streams = call._streams

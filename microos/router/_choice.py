@@ -25,7 +25,7 @@ from microos.discovery._discovery import Instance
 from microos.errors import UnavailableError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
-from microos.router._view import CallAttempt, EndpointView
+from microos.router._view import EndpointView, RoutedAttempt
 from microos.rpc.messages import LoadReport
 
 
@@ -66,7 +66,7 @@ class Choice:
         self._endpoint = endpoint
         self._candidate = candidate
         self._clock = clock
-        self._attempt: CallAttempt | None = None
+        self._attempt: RoutedAttempt | None = None
         self._error = ""
         self._is_upstream = False
         self._token = trio.lowlevel.current_trio_token()
@@ -130,7 +130,7 @@ class Choice:
         # Since it was chosen, the instance may have left or another thread may have begun probing
         # its circuit.
         if endpoint.may_call(self._candidate, now):
-            self._attempt = CallAttempt(endpoint, self._candidate, now)
+            self._attempt = RoutedAttempt(endpoint, self._candidate, now)
 
     def _end(self) -> None:
         endpoint, attempt, now = self._endpoint, self._attempt, self._clock.now()

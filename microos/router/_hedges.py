@@ -26,7 +26,7 @@ from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import MicroosError
 from microos.router._middleware import OutgoingCall
 from microos.router._retry import RetryState, never_started
-from microos.router._view import CallAttempt, EndpointView
+from microos.router._view import EndpointView, RoutedAttempt
 from microos.rpc.messages import ResponseFrame
 
 
@@ -34,7 +34,7 @@ def post_request(
     kernel: Kernel,
     call: OutgoingCall,
     body: bytes,
-    to: CallAttempt,
+    to: RoutedAttempt,
     done: Callable[[Outcome], None],
 ) -> Callable[[], None]:
     """Send an idempotent call or one of its hedges, and return a function that cancels it."""
@@ -62,7 +62,7 @@ class HedgeableRequest(NamedTuple):
     """The encoded arguments."""
     endpoint: EndpointView
     retry_state: RetryState
-    attempt: CallAttempt
+    attempt: RoutedAttempt
     """The original attempt, which is closed by the task awaiting the response."""
     cancel: Callable[[], None]
 
@@ -80,7 +80,7 @@ class HedgedRequest:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._is_request_in_flight = True
-        self._in_flight: dict[CallAttempt, tuple[int, Callable[[], None]]] = {}
+        self._in_flight: dict[RoutedAttempt, tuple[int, Callable[[], None]]] = {}
         """Maps each hedge in flight to its attempt number and a function that cancels it."""
         self.newest = request.attempt
         """The most recently sent request or hedge."""
@@ -108,13 +108,13 @@ class HedgedRequest:
             return
         endpoint.retries += 1
         call.attempt += 1
-        hedge = self.newest = CallAttempt(endpoint, candidate, now)
+        hedge = self.newest = RoutedAttempt(endpoint, candidate, now)
         self._in_flight[hedge] = call.attempt, do_nothing
         cancel = post_request(self._kernel, call, body, hedge, partial(self._ended, hedge))
         if hedge in self._in_flight:  # Otherwise `_ended` has already been called.
             self._in_flight[hedge] = call.attempt, cancel
 
-    def _ended(self, hedge: CallAttempt, outcome: Outcome) -> None:
+    def _ended(self, hedge: RoutedAttempt, outcome: Outcome) -> None:
         """Process the outcome of one hedge."""
         number, _ = self._in_flight.pop(hedge)
         now, request = self._clock.now(), self._request
@@ -131,12 +131,12 @@ class HedgedRequest:
         error = span._describe(outcome) if isinstance(outcome, MicroosError) else ""
         self._close(hedge, number, error)
 
-    def _close(self, hedge: CallAttempt, number: int, error: str) -> None:
+    def _close(self, hedge: RoutedAttempt, number: int, error: str) -> None:
         hedge.close()
         span = self._request.call.span
         span._attempted(number, hedge.instance.name, self._clock.now() - hedge.since, error)
 
-    def _defers_to_others(self, attempt: CallAttempt, outcome: Outcome) -> bool:
+    def _defers_to_others(self, attempt: RoutedAttempt, outcome: Outcome) -> bool:
         """Return whether to ignore this failure because another request may still succeed."""
         retry_state = self._request.retry_state
         others = self._is_request_in_flight or self._in_flight

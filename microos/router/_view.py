@@ -488,7 +488,7 @@ class EndpointView:
         )
 
 
-class CallAttempt:
+class RoutedAttempt:
     """One request to one instance, starting now. Only the first outcome recorded counts."""
 
     __slots__ = (

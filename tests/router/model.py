@@ -23,7 +23,7 @@ from itertools import count
 from microos.discovery._discovery import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
 from microos.router._policy import Policy
-from microos.router._view import CallAttempt, EndpointView, ServiceView
+from microos.router._view import EndpointView, RoutedAttempt, ServiceView
 from microos.rpc.messages import LoadReport
 
 DEMAND = 0.010
@@ -67,7 +67,7 @@ class Server:
 class Request:
     """One call."""
 
-    def __init__(self, began: float, demand: float, number: int, attempt: CallAttempt) -> None:
+    def __init__(self, began: float, demand: float, number: int, attempt: RoutedAttempt) -> None:
         self.began = began
         self.demand = demand
         self.number = number
@@ -150,7 +150,7 @@ class Model:
         assert candidate is not None
         number = int(candidate.node_id, 16)
         self.picked[number] += 1
-        request = Request(self.now, demand, number, CallAttempt(endpoint, candidate, self.now))
+        request = Request(self.now, demand, number, RoutedAttempt(endpoint, candidate, self.now))
         self._schedule(self.now + ONE_WAY, lambda: self._receive(request))
         self._schedule(self.now + DEADLINE, lambda: self._expire(request))
 

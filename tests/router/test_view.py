@@ -21,7 +21,7 @@ from microos.router._breaker import CircuitState
 from microos.router._explain import rank
 from microos.router._pick import DRAIN_WAIT
 from microos.router._policy import LeastLoad, Random, RoundRobin
-from microos.router._view import CallAttempt, EndpointView, ServiceView
+from microos.router._view import EndpointView, RoutedAttempt, ServiceView
 from microos.rpc.messages import LoadReport
 from tests.router.model import instance
 
@@ -58,7 +58,7 @@ class Shop:
         return int(found.node_id, 16)
 
     def attempt(self, number: int, outcome: UnavailableError | RejectedError | LoadReport) -> None:
-        attempt = CallAttempt(self.buy, self.view.pool.candidates[number], self.now)
+        attempt = RoutedAttempt(self.buy, self.view.pool.candidates[number], self.now)
         if isinstance(outcome, LoadReport):
             attempt.record_response(outcome, self.now)
         else:
@@ -126,7 +126,7 @@ def test_errors_report_the_queue_too() -> None:
 def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     shop = Shop(3, breaker=Breaker(consecutive=1))
     candidate = shop.view.pool.candidates[0]
-    attempt = CallAttempt(shop.buy, candidate, shop.now)
+    attempt = RoutedAttempt(shop.buy, candidate, shop.now)
 
     attempt.record_response(IDLE, shop.now)
     attempt.failed(refused(), shop.now)
