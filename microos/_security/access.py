@@ -194,7 +194,7 @@ class AccessDenied(msgspec.Struct, frozen=True):
     account: str
     """The caller's account, or an empty string if it is unauthenticated."""
     source: str
-    """The calling service."""
+    """The name of the calling service or node."""
     reason: str
     """Why the policy denies the request."""
     enforced: bool

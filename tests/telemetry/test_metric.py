@@ -70,14 +70,14 @@ def test_wrong_declarations_are_named() -> None:
         Gauge("orders", "Orders placed.", ["shop"], registry=registry)
     with pytest.raises(ValueError, match="the name 'or-ders' is invalid"):
         Gauge("or-ders", "Orders placed.", registry=registry)
-    with pytest.raises(ValueError, match=r"write \['shop'\]"):
+    with pytest.raises(ValueError, match=r"use \['shop'\]"):
         Gauge("open", "Orders.", "shop", registry=registry)
     with pytest.raises(ValueError, match="only counters may end with _total"):
         Gauge("open_total", "Orders.", registry=registry)
     with pytest.raises(ValueError, match="contain a duplicate or `le`"):
         Histogram("took", "Time.", ["le"], registry=registry)
     with pytest.raises(
-        TypeError, match="says what it measures, found \\['shop'\\]; the names of the"
+        TypeError, match=r"a help string as the second argument, got \['shop'\]; label names are"
     ):
         Counter("sold", ["shop"], registry=registry)  # type: ignore[arg-type]
     with pytest.raises(TypeError):

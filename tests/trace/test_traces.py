@@ -222,7 +222,7 @@ def test_search_selects_and_returns_the_newest_first() -> None:
         assert await took(since=second.time) == [0.4, 0.3]
         with pytest.raises(ValueError, match="limit must be 1 to 200, got 0"):
             await cluster[2].trace.search(limit=0)
-        with pytest.raises(ValueError, match="a trace id has 32 hex digits"):
+        with pytest.raises(ValueError, match="expected a trace ID of 32 hex digits"):
             await cluster[2].trace.read("12")
 
         (slow,) = (await cluster[2].trace.search(slower=1.0)).traces
