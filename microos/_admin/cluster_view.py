@@ -80,7 +80,7 @@ class TrafficSummary:
 
         traffic = ClusterTraffic(reports, period, is_live=is_live)
         self.reports = reports
-        self.idle = traffic.nothing()
+        self.idle = traffic.empty_series()
         self.kinds = {kind: traffic.of(kind) for kind in ("rpc", "kv", "commit")}
         self.services = traffic.by(lambda node, kind, name: callee(kind, name))
         self.endpoints = traffic.by(lambda node, kind, name: name if callee(kind, name) else None)

@@ -47,9 +47,9 @@ class SpanDurations(Histogram):
         new = self._new[name, error and error.partition(":")[0]]
         new.append(duration)
         if len(new) >= BATCH_SIZE or len(self._new) >= BATCH_SIZE:
-            self.settle()
+            self.flush()
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Move the buffered durations into the histogram and the recent durations."""
         new, self._new = self._new, defaultdict(list)
         for (name, error), durations in new.items():
@@ -65,11 +65,11 @@ class SpanDurations(Histogram):
 
     def take(self) -> dict[Labels, Distribution]:
         """Return the durations recorded since the previous call, keyed by label values."""
-        self.settle()
+        self.flush()
         recent, self._recent = self._recent, {}
         return recent
 
     def collect(self) -> Family:
         """Return a snapshot of all series, including the buffered durations."""
-        self.settle()
+        self.flush()
         return super().collect()

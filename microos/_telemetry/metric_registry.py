@@ -105,7 +105,7 @@ class Registry:
                 raise ValueError(f"{name!r} is not a valid label name; rename it")
         self._labels = {name: safe_str(value) for name, value in labels.items()}
 
-    def _labelled(self, family: Family) -> Family:
+    def _with_labels(self, family: Family) -> Family:
         """Return `family` with the constant labels added."""
         added = {name: v for name, v in self._labels.items() if name not in family.label_names}
         if not added:
@@ -153,7 +153,7 @@ class Registry:
         found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
         for source in list(self._sources) if has_sources else ():
             found |= {family.name: family for family in source()}
-        return [self._labelled(found[name]) for name in sorted(found)]
+        return [self._with_labels(found[name]) for name in sorted(found)]
 
 
 registry = Registry()

@@ -85,11 +85,11 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
     parent: int
     """The ID of the caller's span, or 0 if the trace starts here."""
     is_sampled: bool
-    passed_on: Mapping[str, str]
+    propagated: Mapping[str, str]
     """The `tracestate` and `baggage` headers to propagate (`trace_context.py`)."""
-    ahead: float
+    clock_offset: float
     """The wall clock's offset from `SpanRecorder.now` when the trace started, in seconds."""
-    is_kept: bool = False
+    is_retained: bool = False
     """Whether a span has failed or the application asked to retain the trace."""
 
 
@@ -160,19 +160,19 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             text: A description of the event. It is truncated to 1,000 characters.
         """
         if len(self._events) < limits.SPAN_EVENTS_MAX:
-            now = self._trace.recorder.now() + self._trace.ahead
+            now = self._trace.recorder.now() + self._trace.clock_offset
             self._events = (*self._events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
         """Store this trace even if it isn't slow, failed or sampled. `trace.rate` still applies."""
-        self._trace.is_kept = True
+        self._trace.is_retained = True
 
-    def _packed(self, attempt: int) -> bytes:
+    def _encode_context(self, attempt: int) -> bytes:
         """Return the encoded trace context for a request to another node."""
         trace = self._trace
         return _caller.pack(trace.id, self._id + attempt, trace.is_sampled)
 
-    def _attempted(self, number: int, node: str, took: float, error: str) -> None:
+    def _record_attempt(self, number: int, node: str, took: float, error: str) -> None:
         """Record a finished attempt. If the first attempt succeeds, setting `_node` is enough.
 
         Args:
@@ -196,8 +196,8 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             recorder.complete_block()
         if self._parent == trace.parent:
             # Don't keep the headers alive for as long as the buffered span.
-            trace.passed_on = EMPTY
-            is_notable = trace.is_kept or took >= recorder.slow
+            trace.propagated = EMPTY
+            is_notable = trace.is_retained or took >= recorder.slow
             if (is_notable or trace.is_sampled) and self._kind not in NO_REQUEST:
                 recorder.keep(trace.id, is_sample=not is_notable)
         if self._durations is not None:
@@ -209,18 +209,18 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         if not isinstance(error, Exception):
             return CANCELLED  # This includes KeyboardInterrupt and SystemExit.
         if not isinstance(error, RejectedError):  # A rejection is the caller's fault.
-            self._trace.is_kept = True
+            self._trace.is_retained = True
         return f"{type(error).__name__}: {safe_str(error)}"[: limits.SPAN_TEXT_MAX]
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
-        if joined is not None:
-            self._other_token = joined.enter(self)
+        if external_tracer is not None:
+            self._other_token = external_tracer.enter(self)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if joined is not None:
-            joined.leave(self._other_token)
+        if external_tracer is not None:
+            external_tracer.leave(self._other_token)
         assert self._token is not None
         try:
             _current.reset(self._token)
@@ -280,7 +280,7 @@ class SpanRecorder:
 
     def synchronize(self) -> None:
         """Update the wall clock offset. Call this every second, since the clock may be adjusted."""
-        self.ahead = self._wall() - self.now()
+        self.clock_offset = self._wall() - self.now()
         """The wall clock's offset from `now`, in seconds."""
 
     def span(
@@ -292,7 +292,7 @@ class SpanRecorder:
     ) -> OpenSpan:
         """Start a child of the current span, or a new trace if there is no current span."""
         outer, id, now = _current.get(), next(self._ids), self.now()
-        other = None if joined is None else joined.parent()
+        other = None if external_tracer is None else external_tracer.parent()
         if outer is None:
             trace = self._trace(other)
             return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
@@ -320,9 +320,9 @@ class SpanRecorder:
             number = self._random.getrandbits(128)
             is_sampled = number % SAMPLE_RANGE < self._sampled_below
             id = number.to_bytes(16, "big")
-            return LocalTrace(self, id, 0, is_sampled, EMPTY, self.ahead)
+            return LocalTrace(self, id, 0, is_sampled, EMPTY, self.clock_offset)
         id, is_sampled = parent.trace, parent.is_sampled
-        return LocalTrace(self, id, parent.span, is_sampled, parent.passed_on, self.ahead)
+        return LocalTrace(self, id, parent.span, is_sampled, parent.propagated, self.clock_offset)
 
     def handler(
         self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
@@ -338,7 +338,7 @@ class SpanRecorder:
         id, parent, flags = _caller.unpack(caller)
         now = self.now()
         others = propagated_headers(metadata) if metadata else EMPTY
-        trace = LocalTrace(self, id, parent, bool(flags & SAMPLED), others, self.ahead)
+        trace = LocalTrace(self, id, parent, bool(flags & SAMPLED), others, self.clock_offset)
         number = next(self._ids)
         return OpenSpan(trace, parent, "handler", name, EMPTY, durations, number, now)
 
@@ -407,7 +407,7 @@ class SpanRecorder:
         """Return the IDs of the traces that have spans in memory."""
         return {id.hex() for ids, _ in self._all_blocks() for id in ids}
 
-    def first_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
+    def root_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
         """Return the most recent root spans of requests, newest first.
 
         The span of an HTTP request also counts as a root if it has a remote parent, because the
@@ -424,7 +424,7 @@ class SpanRecorder:
                     break
         return found
 
-    def last_within(self, outer: OpenSpan) -> OpenSpan | None:
+    def last_child_of(self, outer: OpenSpan) -> OpenSpan | None:
         """Return the direct child of `outer` that finished most recently."""
         blocks = reversed(self._all_blocks())
         spans = (span for _, spans in blocks for span in reversed(spans))
@@ -453,7 +453,7 @@ class SpanRecorder:
                 name=span.name,
                 node=self.node,
                 service=service,
-                time=started + trace.ahead,
+                time=started + trace.clock_offset,
                 duration=duration,
                 parent=f"{parent:016x}" if parent else "",
                 error=error,
@@ -500,7 +500,7 @@ class ExternalTracer(Protocol):
 
 _current: ContextVar[OpenSpan | None] = ContextVar("microos_span", default=None)
 
-joined: ExternalTracer | None = None
+external_tracer: ExternalTracer | None = None
 
 recorders: list[SpanRecorder] = []
 """The recorders of all open nodes. The first also gets the spans that belong to no node."""
@@ -559,7 +559,7 @@ def internal_work() -> Iterator[None]:
 
 def is_in_trace() -> bool:
     """Return whether a new span might join an existing trace."""
-    return _current.get() is not None or joined is not None
+    return _current.get() is not None or external_tracer is not None
 
 
 def current_span() -> OpenSpan | None:
@@ -583,7 +583,7 @@ def headers() -> dict[str, str]:
         return {}
     trace = current._trace
     text = format_traceparent(trace.id, current._id, is_sampled=trace.is_sampled)
-    return {"traceparent": text, **trace.passed_on}
+    return {"traceparent": text, **trace.propagated}
 
 
 def to_field_value(value: Any) -> Any:

@@ -41,7 +41,7 @@ class RemoteParent(msgspec.Struct, frozen=True):
     """The trace ID."""
     span: int
     is_sampled: bool
-    passed_on: Mapping[str, str] = EMPTY
+    propagated: Mapping[str, str] = EMPTY
     """Headers to propagate downstream."""
 
 

@@ -171,7 +171,7 @@ class Events(Handle):
         with self._kernel.telemetry.recorder.span(
             "publish", topic, durations=self._durations
         ) as span:
-            packed = span._packed(0)
+            packed = span._encode_context(0)
             # Dead letters get a new timestamp too, so that a search for recent events finds them.
             now = int(self._clock.wall() * 1e6)
             records = [msgspec.structs.replace(record, time=now, span=packed) for record in records]

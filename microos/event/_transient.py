@@ -231,7 +231,7 @@ class MessageBus:
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
-                await self._send_to_all(topic, packed, receivers, span._packed(0))
+                await self._send_to_all(topic, packed, receivers, span._encode_context(0))
         else:
             # Start no trace, or a publishing loop would evict the spans of real requests.
             began = recorder.now()

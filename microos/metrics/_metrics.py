@@ -270,7 +270,7 @@ class Metrics(Handle):
     def _report(self, name: str) -> MetricReport:
         families = [
             *process_registry.collect(has_sources=False),
-            *map(process_registry._labelled, [*process_metrics.collect(), *self.collect()]),
+            *map(process_registry._with_labels, [*process_metrics.collect(), *self.collect()]),
         ]
         own = next((family for family in families if family.name == name), None)
         alive = {

@@ -211,9 +211,9 @@ class ClusterTraffic:
     def of(self, kind: str) -> CallSeries:
         """Return a series of all calls of one kind."""
         found = self.by(lambda node, other, name: kind if other == kind else None)
-        return found.get(kind, self.nothing())
+        return found.get(kind, self.empty_series())
 
-    def nothing(self) -> CallSeries:
+    def empty_series(self) -> CallSeries:
         """Return an empty series."""
         return CallSeries(self._seconds)
 

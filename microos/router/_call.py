@@ -316,10 +316,10 @@ class CallDispatcher:
                     call.deadline,
                     attempt=number,
                     metadata=call._sent_metadata
-                    if span._trace.passed_on
+                    if span._trace.propagated
                     else call.metadata or None,
                     flags=call._flags,
-                    span=span._packed(number),
+                    span=span._encode_context(number),
                     token=call._token,
                     streams=streams,
                     fail_if_peer_dead=(
@@ -333,7 +333,7 @@ class CallDispatcher:
             now = self._clock.now()
             call._started -= never_started(error)
             to_raise = _record_failure(call, attempt, error, now)
-            span._attempted(
+            span._record_attempt(
                 number, attempt.instance.name, now - attempt.since, span._describe(to_raise)
             )
             if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
@@ -347,7 +347,7 @@ class CallDispatcher:
         if number == 1:
             span._node = attempt.instance.name
         else:
-            span._attempted(number, attempt.instance.name, now - attempt.since, "")
+            span._record_attempt(number, attempt.instance.name, now - attempt.since, "")
         if response.metadata:
             call.reply_metadata = Metadata(response.metadata)
         if self.has_middleware:

@@ -48,7 +48,7 @@ def post_request(
         attempt=call.attempt,
         metadata=call._sent_metadata,
         flags=call._flags,
-        span=call.span._packed(call.attempt),
+        span=call.span._encode_context(call.attempt),
         token=call._token,
         gather=True,
     )
@@ -134,7 +134,7 @@ class HedgedRequest:
     def _close(self, hedge: RoutedAttempt, number: int, error: str) -> None:
         hedge.close()
         span = self._request.call.span
-        span._attempted(number, hedge.instance.name, self._clock.now() - hedge.since, error)
+        span._record_attempt(number, hedge.instance.name, self._clock.now() - hedge.since, error)
 
     def _defers_to_others(self, attempt: RoutedAttempt, outcome: Outcome) -> bool:
         """Return whether to ignore this failure because another request may still succeed."""

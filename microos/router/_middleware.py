@@ -140,14 +140,14 @@ class OutgoingCall(msgspec.Struct, eq=False):
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:
         """The metadata plus any third-party trace headers that we propagate."""
-        metadata, passed_on = self.metadata, self.span._trace.passed_on
-        if passed_on:
+        metadata, propagated = self.metadata, self.span._trace.propagated
+        if propagated:
             left = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB
             own = sum(
                 len(text.encode(errors="replace")) for pair in metadata.items() for text in pair
             )
-            if own <= left and len(metadata) <= limits.RPC_METADATA_PAIRS - len(passed_on):
-                return {**passed_on, **metadata}
+            if own <= left and len(metadata) <= limits.RPC_METADATA_PAIRS - len(propagated):
+                return {**propagated, **metadata}
         return metadata or None
 
 

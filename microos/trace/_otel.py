@@ -55,7 +55,7 @@ def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
             "opentelemetry.trace.set_tracer_provider first, or pass a provider"
         )
     chosen.add_span_processor(_OtelSpanProcessor())
-    recorder.joined = _OtelTracer()
+    recorder.external_tracer = _OtelTracer()
 
 
 class _OtelTracer:
@@ -97,7 +97,7 @@ class _OtelSpanProcessor(SpanProcessor):
         ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
         ours._id = found.span_id
         ours._started -= (span.end_time - span.start_time) / 1e9
-        ours._trace.ahead = span.start_time / 1e9 - ours._started
+        ours._trace.clock_offset = span.start_time / 1e9 - ours._started
         ours._events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
             ours.error = span.status.description or "error"

@@ -170,7 +170,7 @@ class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
         """Return whether the buffered trace with this root span matches the query."""
         services = (own_service, span.name.rpartition(".")[0])
         is_of_service = not self.service or self.service in services
-        return is_of_service and self._matches(span, span._started + span._trace.ahead)
+        return is_of_service and self._matches(span, span._started + span._trace.clock_offset)
 
     def _matches(self, found: TraceSummary | OpenSpan, time: float) -> bool:
         return (
@@ -360,7 +360,7 @@ class Traces(Handle):
         stored = [trace for trace in self._index.values() if trace.time >= oldest]
         found = {trace.id: trace for trace in stored if query.matches(trace)}
         service = self._recorder.service
-        for span in self._recorder.first_spans(lambda s: query.accepts(s, service), query.limit):
+        for span in self._recorder.root_spans(lambda s: query.accepts(s, service), query.limit):
             found.setdefault(span.trace, _summary(span))
         newest = sorted(found.values(), key=lambda trace: trace.time, reverse=True)
         return encode(newest[: query.limit])

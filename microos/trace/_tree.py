@@ -50,19 +50,19 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     # A stack of (span, depth, clock offset from the root span's node in seconds).
     todo = [(span, 0, 0.0) for span in children.pop("", ())]
     while todo:
-        span, depth, ahead = todo.pop()
+        span, depth, clock_offset = todo.pop()
         assert first is not None
-        rows.append(SpanRow(span, depth, span.time - ahead - first.time))
+        rows.append(SpanRow(span, depth, span.time - clock_offset - first.time))
         below = children.pop(span.id, ())
-        todo += [(child, depth + 1, _clock_offset(child, span, ahead)) for child in below]
+        todo += [(child, depth + 1, _clock_offset(child, span, clock_offset)) for child in below]
     return rows
 
 
-def _clock_offset(span: Span, parent: Span, parent_ahead: float) -> float:
+def _clock_offset(span: Span, parent: Span, parent_offset: float) -> float:
     """Estimate the clock offset of a span's node from the root span's node, in seconds."""
     if span.node == parent.node:
-        return parent_ahead
-    begin = parent.time - parent_ahead
+        return parent_offset
+    begin = parent.time - parent_offset
     if begin <= span.time and span.time + span.duration <= begin + parent.duration:
         return 0.0
     return span.time - begin - (parent.duration - span.duration) / 2

@@ -176,7 +176,7 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
 def test_a_node_whose_clock_is_wrong_keeps_to_the_clock_of_the_database(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        server.rows.time = cluster.machines[2].line.wall  # type: ignore[method-assign]
+        server.rows.time = cluster.machines[2].machine_clock.wall  # type: ignore[method-assign]
         cluster.shift_wall_clock(0, 3600.0)
         cluster.shift_wall_clock(1, -3600.0)
         for number in (0, 1):

@@ -253,7 +253,7 @@ def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
         original, copied = cluster.machines[number], cluster.machines[4]
         copied.memory_disk._names = copy.deepcopy(original.memory_disk._names)
         copied.memory_disk._durable = dict(copied.memory_disk._names)
-        copied.line.wall_offset -= chance.choice([0, 10**12])
+        copied.machine_clock.wall_offset -= chance.choice([0, 10**12])
 
         async def live(process: SimulatedProcess) -> None:
             runtime = copied.runtime(process, partial(copied.observe, process.boot))

@@ -724,7 +724,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
                             ends[:] = [session.deadline]
                             await cluster.sleep(0.1)
                     finally:
-                        late.append(cluster.machines[owner].line.now() - ends[0])
+                        late.append(cluster.machines[owner].machine_clock.now() - ends[0])
 
         group = cluster[owner]._kernel.log.group
         assert group is not None

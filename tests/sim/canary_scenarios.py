@@ -615,7 +615,7 @@ class _Staged(CoresSimulation):
     def _propose(self, leader: int, change: ConfigurationChange) -> None:
         member = self._members[leader]
         assert member is not None and member.raft is not None
-        member.raft.change(change, member.host.line.now())
+        member.raft.change(change, member.host.machine_clock.now())
         member.soon()
 
 

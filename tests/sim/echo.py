@@ -73,7 +73,7 @@ class EchoSimulation:
             self.sim,
             f"n{node}",
             self.boots[node],
-            line=self.lines[node],
+            machine_clock=self.lines[node],
             hub=self.hub,
             ip=f"10.0.0.{node}",
         )

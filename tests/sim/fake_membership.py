@@ -105,7 +105,7 @@ class FakeMembership:
             else:
                 state = "suspect" if 4 * silent >= self._dead_after else belief.state
         if state != belief.state:
-            belief.state, belief.since = state, observer.line.now()
+            belief.state, belief.since = state, observer.machine_clock.now()
 
     def _can_reach(self, observer: Host, other: Host) -> bool:
         if observer is other:

@@ -55,8 +55,8 @@ class SimGossipDriver(GossipDriver):
             LocalMember(host.id, self.boot, host.name, self.address, {}),
             settings=settings,
             random=host.random("gossip"),
-            now=host.line.now(),
-            wall_ms=int(host.line.wall() * 1000),
+            now=host.machine_clock.now(),
+            wall_ms=int(host.machine_clock.wall() * 1000),
             remembered=host.remembered if isinstance(host.remembered, MemberFile) else None,
         )
         super().__init__(
@@ -81,7 +81,7 @@ class SimGossipDriver(GossipDriver):
             host.sim, alive=self.is_alive, gate=host.gate, failed=host.failed
         )
         self._alarm = HeapAlarm(host.clock, lambda: self.gossip.deadline, self.turn)
-        now = host.line.now()
+        now = host.machine_clock.now()
         self.gossip.set_cluster(CLUSTER, now)
         self.gossip.join([address_of(n) for n in range(SEEDS) if n != host.number], now)
         self.gossip.announce(f"record of {host.name} boot {host.boot}".encode(), now)

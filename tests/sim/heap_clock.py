@@ -13,13 +13,13 @@ from tests.sim.heap_coroutine import Delay
 class HeapClock(NodeClock):
     """`microos._base.clock.Clock` for coroutines of a `HeapNursery`; without `timeout_at`."""
 
-    def __init__(self, line: MachineClock, gate: Gate) -> None:
-        super().__init__(line, gate)
-        self.line = line
+    def __init__(self, machine_clock: MachineClock, gate: Gate) -> None:
+        super().__init__(machine_clock, gate)
+        self.machine_clock = machine_clock
         self.gate = gate
 
     async def sleep_until(self, at: float) -> None:
-        await Delay(max(0, self.line.when(at) - self.line.sim.now))
+        await Delay(max(0, self.machine_clock.when(at) - self.machine_clock.sim.now))
 
 
 class HeapAlarm(Alarm):
@@ -37,8 +37,8 @@ class HeapAlarm(Alarm):
         deadline = self._deadline()
         if deadline < self._armed:
             self._armed = deadline
-            line = self._heap_clock.line
-            line.sim.at(line.when(deadline), lambda: self._ring(deadline))
+            machine_clock = self._heap_clock.machine_clock
+            machine_clock.sim.at(machine_clock.when(deadline), lambda: self._ring(deadline))
 
     def _ring(self, deadline: float) -> None:
         if self._armed == deadline:

@@ -52,8 +52,8 @@ class Surroundings(Protocol):
 class Host(SimulatedMachine):
     """A machine of layer `cores`."""
 
-    def __init__(self, cluster: Surroundings, number: int, line: MachineClock) -> None:
-        super().__init__(cluster.sim, number, line)
+    def __init__(self, cluster: Surroundings, number: int, machine_clock: MachineClock) -> None:
+        super().__init__(cluster.sim, number, machine_clock)
         self.cluster = cluster
         self.id = node_id(number)
         self.memory_disk.before = self._before
@@ -73,7 +73,7 @@ class Host(SimulatedMachine):
         assert self.gate.dead
         self.boot += 1
         self.gate = Gate(self.sim)
-        self.clock = HeapClock(self.line, self.gate)
+        self.clock = HeapClock(self.machine_clock, self.gate)
         self.runtime = Runtime(
             clock=self.clock,
             random=self.random,

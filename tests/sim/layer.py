@@ -275,7 +275,7 @@ class Layer:
                 until = min(self.network.horizon, self.sim.now + fault.number("for_ns"))
                 self._speak(machine, fault.number("pause_ns"), until)
             case "wall":
-                machine.line.wall_offset += fault.number("jump_ns")
+                machine.machine_clock.wall_offset += fault.number("jump_ns")
             case "transfer":
                 self.transfer(fault.number("to"))
             case "operator":

@@ -129,7 +129,7 @@ class Member:
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
             self._checker.bootstrapped(self.host, mark, hard_state)
         self.machines.restore(await read_snapshot(disk, mark))
-        now = self.host.line.now()
+        now = self.host.machine_clock.now()
         grant_after = now + self._config.raft.election_timeout_max / 2
         raft = Raft(
             self.host.id,

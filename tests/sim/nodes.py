@@ -59,8 +59,10 @@ class Member(NodeMachine):
 
     def __init__(self, cluster: NodesSimulation, number: int) -> None:
         config = cluster.config
-        line = MachineClock(cluster.sim, offset=config.offsets_ns[number], ppm=config.ppm[number])
-        super().__init__(cluster.sim, number, line)
+        machine_clock = MachineClock(
+            cluster.sim, offset=config.offsets_ns[number], ppm=config.ppm[number]
+        )
+        super().__init__(cluster.sim, number, machine_clock)
         self._cluster = cluster
         self.is_client = number >= config.nodes - config.client_nodes
         self.end_requested = trio.Event()

@@ -117,7 +117,7 @@ def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> N
         ledger.cluster = cluster
         for number, ppm in enumerate((-50_000, 50_000, 0)):
             machine = cluster.machines[number]
-            machine.line = MachineClock(cluster.sim, offset=SECOND * (number + 1), ppm=ppm)
+            machine.machine_clock = MachineClock(cluster.sim, offset=SECOND * (number + 1), ppm=ppm)
             cluster.start(number)
         await cluster.ready()
         await cluster.wait_until(lambda: bool(ledger.writes), 5.0, "the task runs")

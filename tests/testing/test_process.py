@@ -30,7 +30,7 @@ def simulated(
     sim = Simulation(1)
     hub = MemoryNetwork(SimulatedNetwork(sim, FaultProfile()))
     process = SimulatedProcess(
-        sim, "n0", 1, line=MachineClock(sim, ppm=ppm), hub=hub, ip="10.0.0.1"
+        sim, "n0", 1, machine_clock=MachineClock(sim, ppm=ppm), hub=hub, ip="10.0.0.1"
     )
     if faults is not None:
         faults(sim, process)

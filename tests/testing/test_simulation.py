@@ -107,9 +107,9 @@ def test_instant_returns_the_first_nanosecond_of_a_deadline(at: float) -> None:
 def test_drifting_clock_fires_in_the_first_nanosecond_of_a_deadline(
     ppm: int, offset: int, at: float
 ) -> None:
-    line = MachineClock(Simulation(1), offset=offset, ppm=ppm)
+    machine_clock = MachineClock(Simulation(1), offset=offset, ppm=ppm)
 
-    t = line.when(at)
+    t = machine_clock.when(at)
 
-    assert line.now_at(t) >= at
-    assert t == 0 or line.now_at(t - 1) < at
+    assert machine_clock.now_at(t) >= at
+    assert t == 0 or machine_clock.now_at(t - 1) < at

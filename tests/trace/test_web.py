@@ -44,7 +44,7 @@ def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
     assert client.get("/orders/7").json() == "12" * 16
     assert client.get("/orders/0").status_code == 500
     assert client.get("/", headers=[("traceparent", "00")]).status_code == 404  # Sent twice.
-    requests = recorder.first_spans(lambda span: span.name != "GET /", 1)
+    requests = recorder.root_spans(lambda span: span.name != "GET /", 1)
     assert [span.name for span in requests] == ["GET /orders/{id}"]
     assert recorded(recorder) == [
         ("GET /orders/{id}", "", {"path": "/orders/7", "status": 200}),
@@ -64,7 +64,7 @@ def test_requests_for_own_work_are_not_listed(recorder: SpanRecorder) -> None:
     TestClient(app).get("/microos")
 
     assert [span.name for span in recorder.spans] == ["read", "GET /microos"]
-    assert recorder.first_spans(lambda span: True, 10) == []
+    assert recorder.root_spans(lambda span: True, 10) == []
 
 
 def test_requests_to_flask_are_spans(recorder: SpanRecorder) -> None:

@@ -135,20 +135,20 @@ class MachineClock:
 class NodeClock:
     """The `Clock` of one process. Its timers fire through the process's gate."""
 
-    def __init__(self, line: MachineClock, gate: Gate) -> None:
-        self._line = line
-        self._sim = line.sim
+    def __init__(self, machine_clock: MachineClock, gate: Gate) -> None:
+        self._machine_clock = machine_clock
+        self._sim = machine_clock.sim
         self._gate = gate
-        self._never = line.now_at(TIME_MAX - 1)
+        self._never = machine_clock.now_at(TIME_MAX - 1)
 
     def now(self) -> float:
-        return self._line.now()
+        return self._machine_clock.now()
 
     def timer(self) -> float:
-        return self._line.now()
+        return self._machine_clock.now()
 
     def wall(self) -> float:
-        return self._line.wall()
+        return self._machine_clock.wall()
 
     async def sleep_until(self, at: float) -> None:
         if self.now() >= at:
@@ -176,7 +176,7 @@ class NodeClock:
         if at >= self._never:
             return do_nothing
         alarm = SimulationTimer(fn)  # It can be cancelled even while the gate holds it back.
-        timer = self._sim.at(self._line.when(at), lambda: self._gate(alarm.fire))
+        timer = self._sim.at(self._machine_clock.when(at), lambda: self._gate(alarm.fire))
 
         def undo() -> None:
             timer.cancel()

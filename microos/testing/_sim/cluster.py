@@ -48,15 +48,15 @@ class ObservableNetwork(SimulatedNetwork):
     """
 
     def __init__(
-        self, sim: Simulation, fault_profile: FaultProfile, *, sealed: bool = False
+        self, sim: Simulation, fault_profile: FaultProfile, *, encrypted: bool = False
     ) -> None:
         super().__init__(sim, fault_profile)
-        self._sealed = sealed
+        self._encrypted = encrypted
         self.taps: dict[str, Callable[[str, str, str, bytes], None]] = {}
         """Callbacks that receive the kind, sender, receiver and data of each delivered packet."""
 
     def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
-        hidden = self._sealed and kind == "segment"
+        hidden = self._encrypted and kind == "segment"
         super().delivered(kind, sender, receiver, b"%d" % len(data) if hidden else data)
         for tap in self.taps.values():
             tap(kind, sender, receiver, data)
@@ -66,8 +66,8 @@ class ClusterMachine(NodeMachine):
     """One of a `Cluster`'s machines."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
-        line = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
-        super().__init__(cluster._sim, number, line)
+        machine_clock = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
+        super().__init__(cluster._sim, number, machine_clock)
         self.cluster = cluster
         self.sync_ns = cluster._sync_ns
         """The mean fsync latency, in nanoseconds."""
@@ -176,9 +176,9 @@ class Cluster:
         self._services = services
         self._middleware = middleware
         self._zones = zones
-        sealed = self.settings.secret is not None or self.settings._uses_tokens
+        encrypted = self.settings.secret is not None or self.settings._uses_tokens
         self._rules = ObservableNetwork(
-            self._sim, fault_profile or FaultProfile(rare=False), sealed=sealed
+            self._sim, fault_profile or FaultProfile(rare=False), encrypted=encrypted
         )
         self._hub = MemoryNetwork(self._rules)
         self._machines = [ClusterMachine(self, number) for number in range(nodes)]
@@ -493,4 +493,4 @@ class Cluster:
             number: The machine number.
             seconds: The size of the jump. A negative value sets the clock back.
         """
-        self._machines[number].line.wall_offset += int(seconds * SECOND)
+        self._machines[number].machine_clock.wall_offset += int(seconds * SECOND)

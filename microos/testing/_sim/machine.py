@@ -27,11 +27,11 @@ class SimulatedMachine:
         line: The machine's clock.
     """
 
-    def __init__(self, sim: Simulation, number: int, line: MachineClock) -> None:
+    def __init__(self, sim: Simulation, number: int, machine_clock: MachineClock) -> None:
         self.sim = sim
         self.number = number
         self.name = f"n{number}"
-        self.line = line
+        self.machine_clock = machine_clock
         self.memory_disk = MemoryDisk()
         self.boot = 0
         self.gate = Gate(sim)
@@ -77,8 +77,8 @@ class NodeMachine(SimulatedMachine):
 
     process_type = SimulatedProcess
 
-    def __init__(self, sim: Simulation, number: int, line: MachineClock) -> None:
-        super().__init__(sim, number, line)
+    def __init__(self, sim: Simulation, number: int, machine_clock: MachineClock) -> None:
+        super().__init__(sim, number, machine_clock)
         self.ip = f"10.0.0.{number + 1}"
         self.process: SimulatedProcess | None = None
         self.node: Node | None = None
@@ -90,7 +90,7 @@ class NodeMachine(SimulatedMachine):
         self.fsync_failed = False
         self.node = None
         self.process = self.process_type(
-            self.sim, self.name, self.boot, line=self.line, hub=hub, ip=self.ip
+            self.sim, self.name, self.boot, machine_clock=self.machine_clock, hub=hub, ip=self.ip
         )
         self.gate = self.process.gate
         return self.process

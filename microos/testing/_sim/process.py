@@ -31,7 +31,7 @@ class SimulatedProcess:
         name: str,
         boot: int,
         *,
-        line: MachineClock,
+        machine_clock: MachineClock,
         hub: MemoryNetwork,
         ip: str,
     ) -> None:
@@ -40,7 +40,7 @@ class SimulatedProcess:
         self.boot = boot
         self.ended = False
         self.gate = Gate(sim)
-        self.clock = NodeClock(line, self.gate.timer)
+        self.clock = NodeClock(machine_clock, self.gate.timer)
         self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
         self._scope = trio.CancelScope()
         self._streams: dict[str, Random] = {}

@@ -119,7 +119,7 @@ class Agent:
         self._sim = host.sim
         self._chance = host.random("clients")
         self._timeout = TIMEOUT_RATIO * drawn.raft.election_timeout_max
-        self.session = NodeSession(SessionId(0), drawn.ttl, -inf, host.line.now)
+        self.session = NodeSession(SessionId(0), drawn.ttl, -inf, host.machine_clock.now)
         self._owner = 0
         self._waiting: dict[tuple[str, int], Parked] = {}
         """By name and owner number: an unanswered request for a lock."""
@@ -145,7 +145,7 @@ class Agent:
                 continue
             # Count from the time of sending: the leader counts from the later time of applying.
             session = self.session = NodeSession(
-                answer.session, self._drawn.ttl, sent + self._lease(), self.host.line.now
+                answer.session, self._drawn.ttl, sent + self._lease(), self.host.machine_clock.now
             )
             for number in range(self._drawn.clients):
                 self.member.nursery.start_soon(self._client, number, session)
@@ -365,7 +365,7 @@ class Agent:
     # Time.
 
     def _now(self) -> float:
-        return self.host.line.now()
+        return self.host.machine_clock.now()
 
     async def _think(self) -> None:
         await self.host.wait(1 + exponential(self._chance.getrandbits(64), self._drawn.think_ns))

@@ -86,7 +86,7 @@ class EventUsers:
             order = draw_order(self._chance, is_quiet=self.sim.now >= self.tail_ns)
             key = f"k{self._chance.randrange(self.events.keys)}"
             name = f"{self.host.name}.{self.host.boot}"
-            now = int(self.host.line.wall() * 1e6)
+            now = int(self.host.machine_clock.wall() * 1e6)
             await self.publish(
                 EventRecord(TOPIC, key, f"{name}.{number}", now, name, encode(order))
             )
@@ -245,4 +245,4 @@ class GroupMember:
             self._core.failed(found, "raised", self._now())
 
     def _now(self) -> float:
-        return self._host.line.now()
+        return self._host.machine_clock.now()

@@ -166,7 +166,7 @@ class StoreWorkload(StoreUsers):
         self._call_checker.began(operation)
         padding = bytes(LONG if self._chance.randrange(50) == 0 else 0)
         body = encode(_EchoRequest(operation.number, wait, padding))
-        deadline = self._host.line.now() + timeout
+        deadline = self._host.machine_clock.now() + timeout
         cancel = self._calls.post(
             callee, ECHO, body, deadline, lambda o: self._call_ended(operation, o)
         )
