@@ -330,7 +330,7 @@ class SpanRecorder:
         """Start the span for an RPC handler.
 
         Args:
-            caller: The caller's trace context, from `OpenSpan._packed`.
+            caller: The caller's trace context, from `OpenSpan._encode_context`.
             metadata: The call's metadata, which may contain headers to propagate.
         """
         if len(caller) != _caller.size:

@@ -267,7 +267,7 @@ def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> N
 
 @pytest.mark.proc
 def test_spans_of_opentelemetry_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "joined", None)
+    monkeypatch.setattr(recorder, "external_tracer", None)
     provider = TracerProvider()
     otel.bridge_opentelemetry(provider)
     tracer = provider.get_tracer("tests")

@@ -43,7 +43,7 @@ class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
 
     Args:
-        sealed: Whether streams use TLS. OpenSSL's randomness changes their bytes in every run, but
+        encrypted: Whether streams use TLS. OpenSSL's randomness changes their bytes in every run, but
             not their sizes, so the trace only records sizes and the run stays reproducible.
     """
 

@@ -24,7 +24,7 @@ class SimulatedMachine:
     """A machine that runs one process at a time, in either the core or the node simulation.
 
     Args:
-        line: The machine's clock.
+        machine_clock: The machine's clock.
     """
 
     def __init__(self, sim: Simulation, number: int, machine_clock: MachineClock) -> None:
