@@ -141,15 +141,12 @@ class DatabaseBackend(Protocol):
     """The interface that adapts a database to microos.
 
     To add a backend, register its class as an entry point in the `microos.db` group, named after
-    the
-    URL scheme. Its methods are blocking and must be thread-safe, because several worker threads
-    call
-    them concurrently.
+    the URL scheme. Its methods are blocking and must be thread-safe, because several worker threads
+    call them concurrently.
 
     The constructor receives the URL and the number of threads, and must not connect yet. It should
     raise `ValueError` if the URL is invalid, and an `ImportError` that names the extra to install
-    if
-    the driver is missing.
+    if the driver is missing.
 
     Example:
         >>> from microos.db import DatabaseBackend, StoredRow

@@ -82,8 +82,7 @@ class Databases(Handle):
 
     Don't instantiate this class yourself. Cancelling `tables` has no side effects. If you cancel
     `deregister`, it may still take effect. If you cancel `serve`, this node doesn't serve the
-    database,
-    but can't use the same name again until it restarts.
+    database, but can't use the same name again until it restarts.
 
     Example:
         >>> await node.db.serve("shop", "sqlite://")

@@ -97,8 +97,7 @@ class Table(Handle, Generic[T]):
     """A handle to a database table whose records all have the same type.
 
     Don't instantiate this class; call `Databases.table`. Reads can be cancelled without side
-    effects,
-    but a cancelled write may still be applied.
+    effects, but a cancelled write may still be applied.
 
     Example:
         >>> from dataclasses import dataclass

@@ -95,10 +95,8 @@ class Events(Handle):
     """The cluster's durable event log, available as `node.event`.
 
     Use `topic` to publish and subscribe. The other methods search the log and manage consumer
-    groups,
-    dead letters and retention. To consume events in a group, declare a handler with `Service.on`
-    and
-    `durable=True`.
+    groups, dead letters and retention. To consume events in a group, declare a handler with
+    `Service.on` and `durable=True`.
 
     Don't instantiate this class yourself. Reads can be cancelled without side effects, but if you
     cancel `retry`, `delete_group` or `retention`, the change may still take effect.
@@ -264,8 +262,7 @@ class Events(Handle):
         """Republish the dead letters of a topic.
 
         Each event is redelivered only to the consumer group that failed to handle it. Dead letters
-        that
-        have already been retried are skipped.
+        that have already been retried are skipped.
 
         Args:
             topic: The topic name, with or without the `.dlq` suffix.
@@ -334,8 +331,7 @@ class Events(Handle):
         """Search the retained events.
 
         Events that the caller isn't authorized to read are omitted, so you may get fewer than
-        `limit`
-        even though more match.
+        `limit` even though more match.
 
         Args:
             topic: A topic or a pattern. The default matches everything except platform topics and
@@ -394,8 +390,7 @@ class Events(Handle):
         """Return every retained event with the given key, across topics and in log order.
 
         As with `search`, platform topics, dead letters and events that the caller isn't authorized
-        to
-        read are omitted.
+        to read are omitted.
 
         Args:
             key: The key that the events were published with.
@@ -712,14 +707,11 @@ class Topic(Handle, Generic[T]):
         """Return an async iterator over the events on this topic, in log order.
 
         The subscription starts when you enter its `async with` block or, if you don't use one, on
-        the
-        first read. By default it yields only events that are published after that. A slow reader
-        misses
-        nothing as long as the events are retained.
+        the first read. By default it yields only events that are published after that. A slow
+        reader misses nothing as long as the events are retained.
 
         Every subscription sees every event. To share the work between nodes instead, declare a
-        handler
-        with `Service.on` and `durable=True`.
+        handler with `Service.on` and `durable=True`.
 
         Args:
             since: If given, replay the retained events from this Unix time onward. Pass 0 for all.

@@ -540,8 +540,7 @@ class MessageReader(ClosableIterator[Message[T]]):
     read afterward.
 
     The reader buffers up to 1,024 messages or 16 MiB, and rejects further messages while it is
-    full.
-    Cancelling a task that is waiting for a message leaves the subscription open.
+    full. Cancelling a task that is waiting for a message leaves the subscription open.
 
     Don't instantiate this class yourself.
 

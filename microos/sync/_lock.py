@@ -15,8 +15,8 @@ Locks are not reentrant: each block is a separate owner.
 
 A leader election is simply a lock in the `LEADERS` namespace.
 
-Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers);
-Kleppmann, "How to do distributed locking" (2016), fencing tokens.
+Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers); Kleppmann, "How to do
+distributed locking" (2016), fencing tokens.
 """
 
 from __future__ import annotations
