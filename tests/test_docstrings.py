@@ -129,7 +129,7 @@ def needs_node(source: str) -> bool:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("docstring", docstrings_with_examples())
+@pytest.mark.parametrize("docstring", list(docstrings_with_examples()))
 def test_example_runs(docstring: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     module = ModuleType("example")
     names = vars(module)
