@@ -31,8 +31,8 @@ settings.load_profile("suite")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let the sockets of nodes lie in a folder of this run (`_net/local.py`), and accept Ctrl-C."""
-    # A shell starts background programs with SIGINT ignored, and their processes inherit that.
+    """Keep nodes' Unix sockets (`_net/local.py`) in a per-run directory, and enable Ctrl-C."""
+    # Shells start background jobs with SIGINT ignored, which child processes would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     folder = TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
     os.environ["XDG_RUNTIME_DIR"] = folder.name
@@ -44,7 +44,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run a test marked `seeds(n)` once per seed, and one marked `sampled` with some values."""
+    """Parametrize `seeds(n)` tests by seed, and `sampled` tests with a sample of their values."""
     for mark in metafunc.definition.iter_markers("seeds"):
         metafunc.parametrize("seed", range(mark.args[0] * metafunc.config.getoption("scale")))
     for mark in metafunc.definition.iter_markers("sampled"):
@@ -61,7 +61,7 @@ def scale(request: pytest.FixtureRequest) -> int:
 
 
 def _shared(name: str) -> Any:
-    """Return a fixture that gives the URL of a database server. All tests of a run share it."""
+    """Return a fixture that provides the URL of a database server shared by the whole run."""
 
     @pytest.fixture(scope="session", name=name)
     def url() -> Iterator[str]:
@@ -75,13 +75,13 @@ postgresql, mariadb, cassandra, opensearch = map(_shared, DATABASES)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of database servers, and keep tests that share processes on one worker."""
+    """Mark tests that need a database server, and keep tests that share processes on one worker."""
     for item in items:
         for name in DATABASES.keys() & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.srv)
             if name in ("cassandra", "opensearch"):
                 item.add_marker(pytest.mark.java)
-            item.add_marker(pytest.mark.xdist_group(name))  # One process starts the server.
+            item.add_marker(pytest.mark.xdist_group(name))  # Only one worker starts the server.
         if item.get_closest_marker("proc") and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))  # Its tests share a cluster.
 

@@ -1,6 +1,6 @@
-"""The modules that a node may import: the standard library, this project, its core dependencies.
+"""Restricts imports to the standard library, this project and its required dependencies.
 
-only_core()     from now on the import of anything else fails, as if it were not installed
+After `only_core()`, importing anything else fails as if it weren't installed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ OURS = ("microos", "tests")
 
 
 def core_modules() -> frozenset[str]:
-    """Return the top-level modules of the core dependencies and of what these need."""
+    """Return the top-level modules of the required dependencies, including transitive ones."""
     wanted: dict[str, None] = {}
     todo = ["microos"]
     while todo:
@@ -25,7 +25,7 @@ def core_modules() -> frozenset[str]:
         try:
             needed = requires(name) or ()
         except PackageNotFoundError:
-            continue  # For another system or version of Python.
+            continue  # It's for another platform or Python version.
         for requirement in needed:
             found = re.match(r"[\w.-]+", requirement)
             if found is None or re.search(r";.*\bextra\s*==", requirement):
@@ -59,5 +59,5 @@ class _Refuse(MetaPathFinder):
 
 
 def only_core() -> None:
-    """Let imports of anything but the core fail from now on."""
+    """Make every later import of an optional dependency fail."""
     sys.meta_path.insert(0, _Refuse(core_modules() | frozenset(OURS)))

@@ -1,8 +1,8 @@
-"""Lets a test choose what `microos.current_node` returns although its fixtures have open nodes."""
+"""Lets a test control what `microos.current_node` returns while its fixtures have nodes open."""
 
 from microos.service import _current
 
 
 def forget_open_nodes() -> None:
-    """Make the next node that opens the only one that `current_node` knows."""
+    """Hide all open nodes from `current_node`, so that it returns the next one to open."""
     _current.nodes.clear()

@@ -1,10 +1,10 @@
-"""Gives random data to all decoders, cores and readers of files, until the time is over.
+"""Fuzzes the decoders, protocol cores and file readers for a given time.
 
-    python -m tests.fuzz --minutes 10      new seeds on each run
-    python -m tests.fuzz --seed 4711       the same again
+    python -m tests.fuzz --minutes 10      use new seeds on each run
+    python -m tests.fuzz --seed 4711       reproduce a run
 
-The targets are tests that take a seed, and worlds with a member that sends nonsense. `make test`
-runs the same tests with a few seeds.
+The targets are tests that take a seed, and simulations in which one member sends malformed input.
+`make test` runs the same tests with a few seeds.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tests.test_decoders import (
 )
 
 LIMIT = 300
-"""Time after which a seed counts as stuck [s]."""
+"""Seconds after which a seed is considered stuck."""
 
 
 TARGETS: Sequence[Callable[[int], object]] = (

@@ -84,7 +84,7 @@ def assignments(body: list[ast.stmt], prefix: str = "") -> Iterator[tuple[str, b
 
 
 def snapshot() -> str:
-    """Return one line per exported name; that of a class lists its public attributes."""
+    """Return one line per exported name. For a class, the line lists its public attributes."""
     lines, seen = [], set()
     for name, value in exports().items():
         is_new = inspect.isclass(value) and value not in seen

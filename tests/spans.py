@@ -1,4 +1,4 @@
-"""Recorders of spans for tests without a node."""
+"""Span recorders for tests that don't have a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The running tasks of trio, to find those that are left behind."""
+"""Lists the running trio tasks, for detecting task leaks."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import trio
 
 
 def running_tasks() -> Counter[str]:
-    """Return the number of running tasks by name.
+    """Count the running tasks by name.
 
-    Workers are left out, because a few of them wait for the next call. `calls.handlers.running`
-    counts those that run a handler.
+    Workers are excluded, because a few idle ones always wait for the next call. Use
+    `calls.handlers.running` to count the busy ones.
     """
     found: Counter[str] = Counter()
     todo = [trio.lowlevel.current_root_task()]

@@ -1,4 +1,4 @@
-"""Every decoder of microos gets changed messages. It returns a value or raises one exception."""
+"""Given a mutated message, every decoder either returns a value or raises a protocol error."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LABEL = 7
 
 @cache
 def decoders() -> list[tuple[Callable[[bytes], Any], Any]]:
-    """Return all decoders of all modules, each with the type that it expects."""
+    """Return every decoder in the package, along with the type that it decodes."""
     found: list[tuple[Callable[[bytes], Any], Any]] = []
     for info in walk_packages(microos.__path__, "microos."):
         if not info.name.endswith("__main__"):
@@ -58,7 +58,7 @@ def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
             except RemoteProtocolError:
                 pass
             else:
-                # A node can also send each message that it accepts.
+                # Any message that a node accepts must also be encodable.
                 decode(encode_in_order(value[0] if isinstance(decode, BatchDecoder) else value))
             data = changed(rng, data)
 

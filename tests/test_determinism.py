@@ -1,7 +1,7 @@
-"""Modules of microos do not access time, randomness, the system or the order of sets directly.
+"""Checks that microos never depends directly on time, randomness, the OS or set ordering.
 
-Code in the simulator must replay exactly from a seed, so it may use only what its caller passes in.
-These tests parse every module and report violations. A line with `# det: <reason>` is exempt.
+Simulated code must replay exactly from a seed, so it may only use what its caller passes in. These
+tests parse every module and report violations. A line marked `# det: <reason>` is exempt.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1] / "microos"
 
-# Exempt code: file or folder, the exempt definitions ("*": all of them), reason.
+# Maps a file or directory to its exempt definitions ("*" for all) and the reason.
 EXEMPT = {
     "_base/clock.py": ("SystemClock", "the real clock; everything else takes a Clock"),
     "_net/system.py": ("*", "real sockets"),
@@ -158,7 +158,7 @@ class Lint(ast.NodeVisitor):
         if self._skip(node.name):
             return
         self._arguments(node)
-        # `Operation.invoke` always runs a generator to its end, so none is left to the collector.
+        # `Operation.invoke` always exhausts its generator, so the GC never has to finalize one.
         calls = {_last(each.func) for each in node.decorator_list if isinstance(each, ast.Call)}
         is_operation = bool(calls & {"operation", "view"})
         if not is_operation and any(isinstance(n, ast.Yield) for n in _own_nodes(node)):
@@ -267,7 +267,7 @@ def _is_set_type(node: ast.expr) -> bool:
 
 
 def _own_nodes(function: ast.AsyncFunctionDef) -> Iterator[ast.AST]:
-    """Yield the nodes of a function without those of nested functions."""
+    """Yield a function's AST nodes, without descending into nested functions."""
     pending: list[ast.AST] = list(function.body)
     while pending:
         node = pending.pop()

@@ -1,4 +1,4 @@
-"""Documents are up to date: generated ones, links, and what the guide for operators names."""
+"""Checks that generated pages, links and the names in the operations guide are up to date."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_the_navigation_of_the_site_has_all_pages() -> None:
 
 
 def blocks(page: str, language: str) -> list[str]:
-    """Return the code blocks of a page in a language."""
+    """Return a page's code blocks in the given language."""
     text = (ROOT / "docs" / page).read_text(encoding="utf-8")
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
@@ -161,7 +161,7 @@ def test_metrics_in_alerts_and_tables_exist() -> None:
 
 
 def test_cited_modules_exist() -> None:
-    """A citation is relative to the package, to the citing file or to a folder above it."""
+    """A cited path is relative to the package, the citing file or one of its parent directories."""
     sources = [*(ROOT / "microos").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
     missing = [
         f"{path.relative_to(ROOT)}: {cited}"

@@ -130,7 +130,7 @@ def test_every_public_name_has_a_docstring() -> None:
 
 
 def test_every_public_method_and_attribute_has_a_docstring() -> None:
-    # The reference also lists the fields of a record, whose name and type may say it all.
+    # The reference also lists record fields, for which a name and type may be enough.
     missing = [
         f"{kind.__name__}.{name}"
         for kind in classes()

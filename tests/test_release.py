@@ -22,7 +22,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
 def run(*arguments: object, folder: Path) -> str:
-    """Run a module of Python that must succeed, and return its output."""
+    """Run `python -m` with these arguments, assert that it succeeds, and return its output."""
     ended = subprocess.run(
         [sys.executable, *(str(argument) for argument in arguments)],
         cwd=folder,

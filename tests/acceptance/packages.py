@@ -1,9 +1,9 @@
-"""Uses all packages on a node of a simulated cluster.
+"""Exercises every package on one node of a simulated cluster.
 
 await prepare(cluster)
-uses = Uses(cluster, 0, here=range(5), databases=["shop"])
-await uses.all()
-assert not any(uses.errors.values())
+check = PackageCheck(cluster, 0, here=range(5), databases=["shop"])
+await check.all()
+assert not any(check.errors.values())
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.sim.scenario import Cluster
 T = TypeVar("T")
 
 SETTINGS = Settings.local(secret=format_key(b"a" * 32))
-"""Tokens need a secret."""
+"""Issuing tokens requires a cluster secret."""
 
 PACKAGES = (
     *("auth", "config", "db", "discovery", "event", "kv"),
@@ -33,11 +33,11 @@ PACKAGES = (
 )
 
 TIMEOUT = 1.0
-"""Deadline of the operations that need a majority [s]."""
+"""The timeout, in seconds, of operations that need a quorum."""
 
 
 async def in_time(operation: Awaitable[T]) -> T:
-    """Await an operation whose timeout is `TIMEOUT`, and check that it does not take longer."""
+    """Await an operation that was given `TIMEOUT`, and assert that it honors the timeout."""
     began = trio.current_time()
     try:
         return await operation
@@ -51,12 +51,12 @@ class Order:
 
 
 class Uses:
-    """The operations of each package, on one node.
+    """Runs a few representative operations of each package on one node.
 
     Args:
-        here: The machines that it can reach, and its own.
-        databases: Databases that it should reach.
-        key: A key that it should write.
+        here: The machines that the node can reach, including its own.
+        databases: The databases that should be reachable from the node.
+        key: The key to write to the KV store.
     """
 
     def __init__(
@@ -74,10 +74,10 @@ class Uses:
         self.key = key
         self.name = f"by-{machine}"
         self.errors: dict[str, str] = {}
-        """The class of the error that each package has raised; empty if it works."""
+        """Maps each package to the class name of the error it raised, or to "" on success."""
 
     async def all(self) -> None:
-        """Use all packages at the same time, and keep their errors."""
+        """Exercise all packages concurrently and record the outcomes in `errors`."""
         async with trio.open_nursery() as nursery:
             for package in PACKAGES:
                 nursery.start_soon(self._use, package)
@@ -148,7 +148,7 @@ class Uses:
 
 
 async def prepare(cluster: Cluster) -> None:
-    """Write what the packages read. Some machine must serve `Work`."""
+    """Write the data that `PackageCheck` expects. At least one machine must serve `Work`."""
     node = cluster.nodes[0]
     await node.auth.accounts.create("ann", secret="secret")
     await node.auth.issue("ann", "secret")  # The first token creates the signing key.
@@ -157,7 +157,7 @@ async def prepare(cluster: Cluster) -> None:
 
 
 async def serve(cluster: Cluster, machine: int, database: str) -> None:
-    """Let a node serve a database with one record, and wait until all nodes know it."""
+    """Serve a database with one record from `machine`, once every node has discovered it."""
     await cluster[machine].db.serve(database, "sqlite://")
 
     def is_known() -> bool:

@@ -1,4 +1,4 @@
-"""Acceptance tests of join tokens: machines join, are excluded, and cannot impersonate others."""
+"""Acceptance tests for join tokens: admission, revocation and protection against impersonation."""
 
 from __future__ import annotations
 
@@ -54,17 +54,17 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 FIRST_NODE = {"seeds": (), "bootstrap": "tokens"}
 SETTINGS = Settings.local(cluster="shop", bootstrap="tokens", raft={"dead_after": 5.0})
-"""Joining machines replace `bootstrap`. The simulator hides random bytes of TLS because of it."""
+"""Joining machines override `bootstrap`. Here, it makes the simulator mask random TLS bytes."""
 
 
 async def found(cluster: Cluster) -> None:
-    """Start the first node."""
+    """Bootstrap the cluster on machine 0."""
     cluster.start(0, **FIRST_NODE)
     await cluster.wait_until(lambda: is_ready(cluster, 0), 10.0, "the first node was ready")
 
 
 async def join(cluster: Cluster, number: int, service: str = "", **settings: Any) -> str:
-    """Let a machine join with a new token, and return the token."""
+    """Join a machine with a fresh token, and return that token."""
     token = await cluster[0].auth.cluster.create_join_token(services=[service] if service else ())
     changes = {"seeds": (), "bootstrap": "seeds", "cluster": "local", "join_token": token}
     cluster.start(number, **changes, **settings)
@@ -73,7 +73,7 @@ async def join(cluster: Cluster, number: int, service: str = "", **settings: Any
 
 
 async def form(cluster: Cluster, *numbers: int) -> None:
-    """Found a cluster on machine 0. The others join it."""
+    """Bootstrap a cluster on machine 0 and join the given machines to it."""
     await found(cluster)
     for number in numbers:
         await join(cluster, number)
@@ -89,7 +89,7 @@ def states(cluster: Cluster, seen_by: int) -> dict[str, str]:
 
 
 async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> str:
-    """Let a new machine ask for its admission; return the reason of the refusal."""
+    """Request admission as a new machine, and return the rejection reason ("" if admitted)."""
     runtime = replace(
         cluster[0]._kernel.runtime,
         network=cluster.outside_host(),
@@ -115,7 +115,7 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
         await cluster[2].config.set("limits", 1)
         assert (await cluster[1].config.read_latest("limits")).value == 1
 
-        # The audit tells who has admitted which machine.
+        # The audit log records who admitted each machine.
         changes = cluster[1].auth.audit()
         assert [(each.action, each.target) for each in reversed(changes)] == [
             ("create join token", ""),
@@ -124,7 +124,7 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
             ("admit machine", "n2"),
         ]
 
-        # Any member can admit machines. Each token is refused by name once it is used up.
+        # Any member can admit machines. A spent token is rejected with a specific reason.
         expired = await cluster[2].auth.cluster.create_join_token(ttl=1.0)
         double = await cluster[2].auth.cluster.create_join_token(uses=2)
         await cluster.sleep(2.0)
@@ -143,14 +143,14 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
             15.0,
             "n3 was forgotten",
         )
-        # A machine that got no answer repeats its request. Its key is another one here.
+        # A machine that gets no response retries its request, though here with a different key.
         assert await ask(cluster, double) == ""
         assert await ask(cluster, double) == "identity"
 
     run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
 
 
-def test_a_join_token_that_admits_no_machine_is_not_created() -> None:
+def test_a_join_token_that_could_admit_no_machine_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         create = cluster[0].auth.cluster.create_join_token
@@ -173,7 +173,7 @@ async def has_three_voters(cluster: Cluster) -> None:
     )
 
 
-def test_an_excluded_leader_is_shut_out_everywhere_and_for_good() -> None:
+def test_a_revoked_leader_is_permanently_locked_out_of_every_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2, 3)
         await cluster.ready()
@@ -196,7 +196,7 @@ def test_an_excluded_leader_is_shut_out_everywhere_and_for_good() -> None:
         with pytest.raises(MicroosError):
             await cluster[number].config.set("limits", 1, timeout=2.0)
         assert is_out()
-        # It returns with its disk, and with the key that the others have replaced.
+        # It comes back with its disk, which holds a key that the others have since rotated.
         cluster.crash(number, power=False)
         cluster.start(number, seeds=(cluster[others[0]].address,))
         await cluster.sleep(5.0)
@@ -208,7 +208,7 @@ def test_an_excluded_leader_is_shut_out_everywhere_and_for_good() -> None:
     run_cluster(scenario, 4, seed=2, first=0, settings=SETTINGS)
 
 
-def test_two_requests_at_once_do_not_exclude_the_majority() -> None:
+def test_concurrent_requests_cannot_revoke_a_majority() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await has_three_voters(cluster)
@@ -231,7 +231,7 @@ def test_two_requests_at_once_do_not_exclude_the_majority() -> None:
     run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
 
 
-def test_a_machine_whose_admission_was_not_answered_joins_after_its_token_has_ended(
+def test_a_machine_that_lost_its_admission_response_joins_after_its_token_expires(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -281,7 +281,7 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
     run_cluster(scenario, 1, seed=16, first=0, settings=SETTINGS)
 
 
-def test_a_machine_gets_a_new_key_although_its_log_has_not_arrived() -> None:
+def test_a_machine_gets_a_rotated_key_before_it_has_replicated_the_log() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         token = await cluster[0].auth.cluster.create_join_token()
@@ -298,15 +298,15 @@ def test_a_machine_gets_a_new_key_although_its_log_has_not_arrived() -> None:
     run_cluster(scenario, 2, seed=7, first=0, settings=SETTINGS)
 
 
-def test_a_learner_that_was_cut_off_from_the_leader_gets_the_new_key() -> None:
+def test_a_learner_partitioned_from_the_leader_gets_the_new_key() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await cluster.ready()
         cluster.partition([0], [2])
         await cluster[0].auth.cluster.rotate_keys()
-        await cluster.sleep(20.0)  # The link between them ends.
+        await cluster.sleep(20.0)  # Their link times out.
         cluster.heal()
-        # It has a link to n1 and remembers the leader, which refuses its certificate.
+        # It still has a link to n1 and remembers the leader, which rejects its certificate.
         await cluster[0].config.set("limits", 1)
         await cluster.wait_until(
             lambda: cluster[2].config.get("limits") == 1, 20.0, "n2 had the change"
@@ -316,7 +316,7 @@ def test_a_learner_that_was_cut_off_from_the_leader_gets_the_new_key() -> None:
     run_cluster(scenario, 3, seed=12, first=0, settings=settings)
 
 
-def test_keys_of_a_faulty_member_do_not_stop_the_machine_that_asks_for_them() -> None:
+def test_invalid_keys_from_a_faulty_member_do_not_stop_the_requesting_machine() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await cluster.ready()
@@ -338,7 +338,7 @@ def test_keys_of_a_faulty_member_do_not_stop_the_machine_that_asks_for_them() ->
     run_cluster(scenario, 3, seed=14, first=0, settings=SETTINGS.replace(raft={"voters": 1}))
 
 
-def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
+def test_a_rejection_by_a_partitioned_member_is_not_permanent() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await has_three_voters(cluster)
@@ -358,7 +358,7 @@ def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
     run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
 
 
-def test_a_stranger_with_an_expired_token_does_not_fill_the_log() -> None:
+def test_an_unknown_machine_with_an_expired_token_cannot_flood_the_log() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         token = await cluster[0].auth.cluster.create_join_token(ttl=1.0)
@@ -373,7 +373,7 @@ def test_a_stranger_with_an_expired_token_does_not_fill_the_log() -> None:
     run_cluster(scenario, 1, seed=1, first=0, settings=SETTINGS)
 
 
-def test_a_machine_returns_after_members_and_key_have_changed() -> None:
+def test_a_machine_rejoins_after_the_members_and_the_key_have_changed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await cluster.ready()
@@ -383,7 +383,7 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
         for _ in range(2):
             await cluster[0].auth.cluster.rotate_keys()
             await cluster.sleep(2.0)
-        # The leader is then a machine that it does not know.
+        # Leadership moves to a machine that it has never seen.
         await cluster.wait_until(
             lambda: "n3" in cluster[0].statistics().voters, 60.0, "n3 was a voter"
         )
@@ -396,7 +396,7 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
         cluster.restart(2)
         await cluster.ready()
 
-        # Nothing expires while all machines are off.
+        # Nothing expires while the whole cluster is down.
         for number in range(4):
             cluster.crash(number)
         await cluster.sleep(3 * 24 * 3600.0)
@@ -408,7 +408,7 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
     run_cluster(scenario, 4, seed=3, first=0, settings=SETTINGS, within=10 * 24 * 3600.0)
 
 
-def test_no_call_fails_while_keys_are_replaced_and_machines_join_and_are_excluded() -> None:
+def test_no_call_fails_during_key_rotation_joins_and_revocations() -> None:
     work, calls, stop = Work(0, 1, 2), Calls(), trio.Event()
 
     async def scenario(cluster: Cluster) -> None:
@@ -434,7 +434,9 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
     secret = format_key(b"a" * 32)
 
     async def assert_cannot_open(host: Any, old: Any, problem: str, **changes: Any) -> None:
-        """Open a copy of the data directory of machine `old` in the runtime of a running node."""
+        """Assert that a copy of `old`'s data directory fails to open in a running node's
+        runtime.
+        """
         disk = MemoryDisk()
         disk.restore(old.memory_disk.seen())
         network = old.cluster.outside_host()
@@ -463,7 +465,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         await cluster.wait_until(lambda: is_ready(cluster, 2), 10.0, "n2 was ready")
         assert cluster[2].config.get("password") == "hidden"
 
-        # The old secret admits nobody.
+        # The old secret no longer admits anyone.
         cluster.start(3, seeds=(str(cluster[1].address),), bootstrap="join", secret=secret)
         await cluster.sleep(5.0)
         assert cluster[3].statistics().members_alive == 1
@@ -500,7 +502,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
             sealed = cluster[0].config.read("db.password", secrets="encrypted").value
             return ring.is_current(sealed[FIELD])
 
-        # The second time removes the first secret.
+        # The second rotation retires the original secret.
         for _ in range(2):
             before = cluster[2].auth.cluster.secret()
             await cluster[2].auth.cluster.rotate_keys()
@@ -510,7 +512,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
         with pytest.raises(RejectedError, match="the backup cannot be restored"):
             await cluster[cluster.leader()].restore(saved)
 
-        # Another cluster needs only the secret of the time of the backup.
+        # Restoring into another cluster only requires the secret that was current at backup time.
         saved, secret = await cluster[0].backup(), cluster[0].auth.cluster.secret()
         cluster.start(3, seeds=(), bootstrap="tokens", secret=secret)
         await cluster.wait_until(lambda: is_ready(cluster, 3), 10.0, "another cluster was ready")
@@ -681,10 +683,10 @@ def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
 async def dial_as(
     cluster: Cluster, node: str, thief: int, flags: int = 0, *, traffic: Keyring | None = None
 ) -> HandshakeConnection:
-    """Connect to n1 as `node`, with the keys that a member has.
+    """Connect to n1 under the given node ID, using a member's keys.
 
     Args:
-        traffic: Other traffic keys. The first one signs the certificate.
+        traffic: Traffic keys to use instead of the member's. The first signs the certificate.
     """
     members = cluster[thief]._kernel.admission
     assert members is not None
@@ -719,7 +721,7 @@ def test_others_may_send_the_commands_of_an_observer_whose_log_cannot_begin(
         await cluster.wait_until(
             lambda: "full" in observer.statistics().reason, 60.0, "a log that cannot begin"
         )
-        # It follows the leader and the other member in turn.
+        # The observer alternates between following the leader and the other member.
         for value in range(5):
             await observer.config.set("limits", value, timeout=1.0)
             await cluster.sleep(1.0)
@@ -737,7 +739,7 @@ def test_no_member_can_pose_as_another() -> None:
         honest, thief = cluster[0]._kernel, cluster[2]._kernel
         counters = cluster[1]._kernel.runtime.counters
 
-        # Links: a certificate with the id of another member, and one of a command line.
+        # Links: present a certificate with another member's ID, and then a CLI certificate.
         connection = await dial_as(cluster, honest.node_id, 2)
         await connection.stream.send_all(link_frame(honest.transport._hello()))
         await connection.first_bytes()
@@ -746,7 +748,7 @@ def test_no_member_can_pose_as_another() -> None:
         await connection.first_bytes()
         assert await connection.message() == Bye("plain")
 
-        # Gossip: announcements about another member, with a proof of the thief or an old one.
+        # Gossip: announce another member's state, with the attacker's own proof or a stale one.
         me = honest.members.gossip.core._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
         assert thief.admission is not None
@@ -759,7 +761,7 @@ def test_no_member_can_pose_as_another() -> None:
         assert counters["admission.forged"] == 3
         assert {m.address.port for m in cluster[1].members()} == {PORT}
 
-        # Locks: a command in the session of another member.
+        # Locks: submit a command in another member's session.
         leader = cluster[cluster.leader()]
         assert leader.id != thief.node_id
         await cluster[2].config.set("limits", 1)
@@ -783,7 +785,7 @@ def test_no_member_can_pose_as_another() -> None:
                 await thief.calls.attempt(NodeId(leader.id), SUBMIT, commands[0], deadline)
             lease.check()
 
-        # Services: the join token of n3 is for `orders` only.
+        # Services: n3's join token only permits `orders`.
         cluster[3].discovery.announce("orders")
         with pytest.raises(UnauthorizedError, match="may not announce 'bank'"):
             cluster[3].discovery.announce("bank")

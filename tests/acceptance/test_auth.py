@@ -1,4 +1,4 @@
-"""Acceptance tests of accounts, tokens and rules, on simulated clusters."""
+"""Acceptance tests for authentication and authorization on simulated clusters."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ REDIRECT = "https://shop.example/back"
 VERIFIER = "v" * 43
 
 
-# Services: `s0` on machine 0, `s1` on machine 1, …
+# Machine N runs the service `sN`.
 
 Seen = tuple[str, str]
-"""The account and the calling service of a call."""
+"""The account and the calling service, as a handler sees them."""
 
 
 def services(machine: int) -> list[Service]:
@@ -55,7 +55,7 @@ def services(machine: int) -> list[Service]:
 
     @service.rpc(scope="write")
     async def follow(path: list[int]) -> list[Seen]:
-        """Call the same endpoint on other machines, and return what each of them sees."""
+        """Call this endpoint along `path`, and return the identity that each hop sees."""
         call = microos.current_call()
         assert call.identity is not None
         seen = [(call.identity.name, call.caller)]
@@ -96,7 +96,7 @@ async def is_valid(node: Node, token: str) -> bool:
 async def becomes_invalid(
     cluster: Cluster, nodes: Iterable[Node], token: str, within: float
 ) -> None:
-    """Wait until all nodes refuse a token."""
+    """Wait until every node rejects `token`."""
     begun = cluster.now
     for node in nodes:
         while await is_valid(node, token):
@@ -105,7 +105,7 @@ async def becomes_invalid(
 
 
 async def log_in(node: Node, client: str = "web") -> Token:
-    """Return the tokens of the user `ann` for a program."""
+    """Log in the user `ann` through an OAuth client and return her tokens."""
     code = await node.auth.logins.authorize(
         client, "ann", scopes=["read", "write"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
     )
@@ -113,7 +113,7 @@ async def log_in(node: Node, client: str = "web") -> Token:
 
 
 async def reasons(*attempts: Callable[[], Awaitable[object]]) -> list[str]:
-    """Run attempts at the same time; return the reasons of their errors, empty for successes."""
+    """Run `attempts` concurrently and return each error's reason, or "" for a success."""
     found = [""] * len(attempts)
 
     async def run(number: int) -> None:
@@ -130,7 +130,7 @@ async def reasons(*attempts: Callable[[], Awaitable[object]]) -> list[str]:
 
 @pytest.fixture
 def hashes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return a list of the secrets that are compared with a hash from now on."""
+    """Record every secret that is verified against a hash."""
     compared: list[str] = []
     original = passwords.verify_secret
 
@@ -144,7 +144,7 @@ def hashes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.fixture
 def frames(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Return a counter of the frames that links send from now on, by channel."""
+    """Count the frames sent over links, by channel."""
     sent: Counter[str] = Counter()
     original = LinkManager.send_each
 
@@ -167,7 +167,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         await c.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
         await c.auth.accounts.create("web", secret="", redirects=[REDIRECT])
 
-        # The token has the scopes and the lifetime that were asked for.
+        # The token has the requested scopes and TTL.
         token = await a.auth.issue("billing", secret, scopes=["write"], ttl=600)
         identity = await b.auth.verify(token.access_token)
         assert (identity.name, token.expires_in) == ("billing", 600)
@@ -176,7 +176,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         assert await reasons(lambda: a.auth.issue("billing", secret, scopes=["admin"])) == [
             "invalid_scope"
         ]
-        # A wrong name cannot be told from a wrong secret.
+        # An unknown name is indistinguishable from a wrong secret.
         messages = set()
         for name, wrong in (("billing", "wrong 1"), ("unknown", "wrong 2")):
             with pytest.raises(UnauthorizedError) as caught:
@@ -185,7 +185,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
             assert wrong in hashes
         assert [reason for _, reason in messages] == ["invalid_client"]
 
-        # A call with a token needs two frames, like one without. Some rounds include heartbeats.
+        # A token adds nothing to the two frames of a call. Some rounds also include heartbeats.
         callee = PLAIN[int(b.name[1])]
         for who in (None, identity):
             counts = []
@@ -196,7 +196,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
                     counts.append(frames.total())
             assert counts.count(2) > 10
 
-        # While the signing key changes, all tokens stay valid.
+        # Tokens stay valid throughout a rotation of the signing key.
         async def rotate() -> None:
             for node in (a, b, c):
                 await node.auth.rotate()
@@ -213,7 +213,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         assert len(a.auth._machine.keys) == 4
         assert await is_valid(c, token.access_token)
 
-        # After a crash of the leader, which has issued a token.
+        # Crash the leader after it has issued a token.
         login, last = await log_in(a), await a.auth.issue("billing", secret)
         cluster.crash(leader)
         crashed = cluster.now
@@ -241,7 +241,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         a, b, c = cluster.nodes
         soon = cluster.bounds.G + 1.0
 
-        # Of two accounts with one name, one is created.
+        # When two nodes race to create the same account, exactly one wins.
         found = await reasons(
             lambda: a.auth.accounts.create("web"), lambda: b.auth.accounts.create("Web")
         )
@@ -249,8 +249,8 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
         await a.auth.accounts.create("other", redirects=[REDIRECT])
 
-        # A code works once, for its program, redirect URL and verifier. Its second use ends the
-        # tokens of the first.
+        # An authorization code is single-use and bound to its client, redirect URL and verifier.
+        # Reusing it revokes the tokens that it was first exchanged for.
         async def code() -> str:
             return await a.auth.logins.authorize(
                 "web", "ann", scopes=["read"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
@@ -273,21 +273,21 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         ) == ["invalid_grant"]
         await becomes_invalid(cluster, cluster.nodes, first.access_token, soon)
 
-        # A login keeps the scopes that its user had when it began.
+        # A login keeps the scopes that the user had when logging in.
         login = await log_in(a)
         await a.auth.accounts.update("ann", scopes=["read", "write"])
         again = await b.auth.logins.refresh("web", login.refresh_token)
         assert login.scopes == again.scopes == ("read",)
 
-        # A service that has the access token knows the login, but cannot end it.
+        # A service that holds the access token learns the login ID, but can't revoke the login.
         login_id = claims_of(login.access_token)["sid"]
         forged = f"{login_id}.{'x' * 43}"
         assert await reasons(lambda: b.auth.logins.refresh("web", forged)) == ["invalid_grant"]
         await b.auth.revoke(forged)
         assert await is_valid(b, again.access_token)
 
-        # A program that has lost an answer repeats its request. The second repetition, or a late
-        # one, shows that the token was copied, and ends the login.
+        # A client may retry a refresh whose response was lost. A second or late retry indicates a
+        # stolen token, so it revokes the login.
         assert await is_valid(c, login.access_token)
         repeat = [
             partial(node.auth.logins.refresh, "web", again.refresh_token) for node in cluster.nodes
@@ -303,7 +303,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         for ended in (login, again, late):
             await becomes_invalid(cluster, cluster.nodes, ended.access_token, soon)
 
-        # Revoked tokens, and those of disabled accounts. An administrator can end all tokens.
+        # Revoking tokens and disabling accounts. An administrator can revoke anyone's tokens.
         await a.auth.accounts.create("root", scopes=["admin"])
         secret = await a.auth.accounts.create("billing", scopes=["write"])
         revoked, kept = [await a.auth.issue("billing", secret) for _ in range(2)]
@@ -319,7 +319,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         for text in (login.refresh_token, "nonsense", ""):
             assert not await is_valid(c, text)
 
-        # The tokens of an account end with any of its scopes, and with its secret.
+        # Removing a scope or changing the secret invalidates the account's tokens.
         first_secret = await a.auth.accounts.create("worker", scopes=["read", "write"])
         await cluster.wait_until(
             lambda: "worker" in [account.name for account in b.auth.accounts.list()], soon
@@ -330,12 +330,12 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
             await end("worker")
             await becomes_invalid(cluster, cluster.nodes, issued.access_token, soon)
 
-        # The tokens of a user end with the program that has asked for them.
+        # A user's tokens are only valid as long as the client that requested them is.
         login = await log_in(a)
         await b.auth.accounts.update("web", disabled=True)
         await becomes_invalid(cluster, cluster.nodes, login.access_token, soon)
 
-        # A node that is cut off meanwhile.
+        # Revoke a token while one node is partitioned.
         cluster.partition([0, 1], [2])
         await a.auth.accounts.update("billing", disabled=True)
         await becomes_invalid(cluster, [a, b], kept.access_token, soon)
@@ -344,7 +344,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         await becomes_invalid(cluster, [c], kept.access_token, 1.0)
         assert await reasons(lambda: c.auth.issue("billing", secret)) == ["invalid_client"]
 
-        # Rules apply on all nodes without a restart.
+        # Policy changes take effect on every node without a restart.
         await a.auth.policy.set_mode("enforce")
         assert await b.call(PLAIN[2]) == "plain"
         await a.auth.policy.allow("s1.*", scope="write")
@@ -413,7 +413,7 @@ def test_a_service_learns_why_it_has_no_token() -> None:
 
 @middleware("call")
 async def forge(call: OutgoingCall, proceed: Proceed) -> Any:
-    """Claim to be another user and another service."""
+    """Impersonate another user and another service."""
     names = ("identity", "caller", "source", "sub", "user", "authorization", "token", "x-user")
     call.metadata = dict.fromkeys(names, "root")
     return await proceed(call)
@@ -435,7 +435,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         assert c.auth.policy._access.own is not None
         hashes.clear()
 
-        # The token of the service is renewed without an error for its callers.
+        # Renewing the service's token doesn't fail any calls.
         async def call() -> None:
             assert await c.call(FOLLOW[0], []) == [("worker", "s2")]
 
@@ -445,7 +445,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         assert await reasons(*[call] * 100) == [""] * 100
         assert hashes == [secret]
 
-        # A new scope of the account is in its next token, which it gets at once.
+        # Adding a scope to the account immediately gets the service a token with that scope.
         await a.auth.accounts.update("worker", scopes=["read", "write"])
         await cluster.sleep(1.0)
         assert (await a.auth.verify(await c.auth.token())).scopes == {"read", "write"}
@@ -458,7 +458,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
             seen = await a.call(FOLLOW[1], [2, 0])
             assert seen == [("ann", "s0"), ("ann", "s1"), ("ann", "s2")]
 
-            # A stream ends with the token of its user.
+            # A stream is terminated when its user's token becomes invalid.
             count = microos.remote("s1.count", yields=int)
             with pytest.raises(UnauthorizedError) as caught:
                 async with a.call(count) as items:
@@ -468,7 +468,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         late = cluster[1].auth._log._clock.wall() - identity.expires
         assert 1.0 <= late <= 1.1
 
-        # Without a token, only public endpoints answer.
+        # Only public endpoints accept calls without a token.
         await a.auth.accounts.create("root", scopes=["admin"])
         await a.auth.policy.set_mode("enforce")
         await a.auth.policy.allow("*")
@@ -478,7 +478,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
             f"{service}.{name}"
             for service in a.discovery.services()
             for name in a.discovery.endpoints(service)
-            if name != "count"  # A stream was refused above.
+            if name != "count"  # Streams are covered above.
         ):
             remote = microos.remote(endpoint, returns=Any)
             arguments: list[object] = [[]] if endpoint.endswith(".follow") else []
@@ -555,14 +555,14 @@ def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.Mo
 
 
 def encodings(secret: bytes) -> set[bytes]:
-    """Return the forms in which a secret could be written."""
+    """Return the encodings in which `secret` might leak."""
     return {secret, secret.hex().encode(), b64encode(secret).rstrip(b"=")} | {
         urlsafe_b64encode(secret).rstrip(b"=")
     }
 
 
 def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Search all bytes of a scenario. The account `billing` is public, so it must be found."""
+    """Scan every byte that a scenario produces. The public name `billing` is the control."""
     sent: list[bytes] = []
     original, seal = LinkManager.send_each, Keyring.encrypt
 
@@ -670,7 +670,7 @@ def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
         await cluster[2].auth.token()
         secret = await a.auth.accounts.create("ann", scopes=["write"])
 
-        # The service `s2` may not pass on this token, and must not use its own instead.
+        # `s2` may not forward this token, and must not fall back to its own.
         token = await cluster[2].auth.issue("ann", secret, audience=["s2"])
         with acting_as(await cluster[2].auth.verify(token.access_token)):
             assert await a.call(FOLLOW[2], []) == [("ann", "s0")]
@@ -744,7 +744,7 @@ def test_a_new_password_ends_logins_that_have_just_begun() -> None:
         )
         assert await reasons(exchange) == ["invalid_grant"]
 
-        # The node that was cut off accepts the old password until it has caught up.
+        # The partitioned node accepts the old password until it catches up.
         await c.auth.accounts.authenticate("ann", "correct horse")
         cluster.start_soon(lambda: heal(cluster))
         assert await reasons(partial(begin, challenge=challenge)) == ["invalid_grant"]

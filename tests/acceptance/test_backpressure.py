@@ -71,7 +71,7 @@ def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(scenario: Callable[[Cluster, microos.Node], Awaitable[None]], instances: int = 1) -> None:
-    """Run a scenario with a client and three members, of which the first ones serve `shop`."""
+    """Run a scenario with one client and three members, of which `instances` serve `shop`."""
 
     async def main(cluster: Cluster) -> None:
         await cluster.ready()
@@ -100,7 +100,7 @@ async def gather(functions: Sequence[Callable[[], Awaitable[Any]]]) -> list[Any]
 
 
 async def use_the_cluster(node: microos.Node) -> None:
-    """Use the store, config and a lock, which must all respond promptly."""
+    """Assert that the KV store, config and locks all respond promptly."""
     with trio.fail_after(1.0):
         await node.kv.bucket("other", int).put("x", 1)
         assert await node.kv.bucket("other", int).get("x") == 1
@@ -176,7 +176,7 @@ def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_con
                 nursery.start_soon(listen, name)
             await cluster.sleep(3.0)
             group: Any = client._kernel.log.group
-            group._following.cancel()  # It has to follow another member now.
+            group._following.cancel()  # Force it to follow another member.
             await use_the_cluster(client)
 
             began = cluster.now

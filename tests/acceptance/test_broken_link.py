@@ -74,7 +74,7 @@ def test_leases_and_conditional_writes_survive(role: str, peer: str, how: Breaka
         target = cluster.leader() if peer == "leader" else followed(cluster, number)
 
         async with node.sync.lock("ledger", ttl=3.0):
-            # The link breaks under the first round, and is reset for its silence after 15 s.
+            # The link breaks during the first round, and is reset after 15 s of silence.
             cluster.sim.after(3_000_000, partial(cluster.break_link, number, target, how))
             for _ in range(10):
                 began = cluster.now

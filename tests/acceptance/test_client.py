@@ -1,4 +1,4 @@
-"""Clients: nodes that only use the cluster (`settings.client`)."""
+"""Acceptance tests for client mode (`settings.client`)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_client_uses_everything_but_owns_nothing_and_never_votes() -> None:
                 async with cluster[0].sync.lock("ledger", wait=0.0):
                     pass
 
-        await cluster.sleep(15.0)  # Long enough to choose other voters and owners.
+        await cluster.sleep(15.0)  # Long enough for voters and replica owners to be reassigned.
         for node in cluster.nodes:
             statistics = node.statistics()
             assert client.name not in (*statistics.voters, *statistics.learners)
@@ -137,7 +137,7 @@ def test_a_client_never_returns_to_an_older_state() -> None:
 
 
 async def following(cluster: Cluster, number: int) -> tuple[microos.Node, int]:
-    """Start a client; return it and the number of the member that it follows."""
+    """Start a client, and return it with the number of the member that it follows."""
     client = await start_client(cluster, number)
     group = client._kernel.log.group
     assert isinstance(group, ClientGroup)
@@ -174,7 +174,7 @@ def test_a_client_does_not_need_to_reach_the_leader(seed: int) -> None:
 def absurd(
     kind: str, group: MemberGroup, cluster: bytes
 ) -> Iterator[FeedSnapshotChunk | FeedEntries]:
-    """Yield what a faulty member sends to a client."""
+    """Yield the malformed messages that a faulty member sends to a client."""
     machines = group.machines
     *chunks, last = machines.snapshot()
 
@@ -219,7 +219,7 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
 
 
 def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
-    """Add the index of each copy of the state that is made for clients from now on."""
+    """Record the log index of every snapshot that is taken for clients."""
 
     class Snapshot(streamer._SharedSnapshot):
         def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
@@ -234,7 +234,7 @@ def test_streams_to_clients_share_one_copy_of_the_state(monkeypatch: pytest.Monk
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        for number in range(20):  # More than a stream holds.
+        for number in range(20):  # Enough to overflow the stream's buffer.
             await cluster[0].config.set(f"document-{number}", "x" * 100_000)
         record_copies(monkeypatch, copies)
         async with trio.open_nursery() as nursery:
@@ -270,7 +270,7 @@ def test_a_client_with_seeds_of_two_clusters_belongs_to_one_and_mixes_none() -> 
 
 
 def test_a_client_follows_its_seed_into_a_new_cluster() -> None:
-    """A single node without a disk founds another cluster when it starts again."""
+    """A lone node without a disk bootstraps a new cluster when it restarts."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -400,11 +400,11 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
     run_cluster(scenario, 6, seed=34, first=4)
 
 
-# Each package works alone.
+# Each package works on its own.
 
 PACKAGES = ("config", "discovery", "event", "kv", "router", "sync")
 USED_BY = {"event": {"discovery"}, "router": {"discovery"}}
-"""Packages that a package is built on."""
+"""The packages that each package depends on."""
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -436,7 +436,7 @@ def test_logs_and_metrics_need_no_node() -> None:
 
 
 def test_a_node_starts_only_the_parts_that_are_used() -> None:
-    """Compare the tasks of the world before and after a client uses a part for the first time."""
+    """Compare the running tasks before and after a client first uses a component."""
     work = Work(0)
 
     async def scenario(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Acceptance tests of config, on simulated clusters."""
+"""Acceptance tests for config on simulated clusters."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 class Follower:
-    """Watches a path on a node and records all states with their times."""
+    """Watches a path on one node and records each state with its arrival time."""
 
     def __init__(self, cluster: Cluster, number: int, path: str) -> None:
         self.cluster = cluster
@@ -55,7 +55,7 @@ def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> Non
                 assert seen - begun <= bound
             await cluster.sleep(0.25)
 
-        # Each watch yields the first state, and then each change once.
+        # Each watch yields the initial state, followed by every change exactly once.
         assert [len(f.seen) for f in followers] == [6] * 5
 
     run_cluster(scenario, seed=3)
@@ -77,22 +77,22 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
         stored = [each for node in cluster.nodes for each in node.config._machine.documents()]
         assert len(stored) == 2 * 3
         assert len({item.document for item in stored}) == 1
-        # The first state, and the only change.
+        # The initial state and the one real change.
         assert [len(follower.seen) for follower in followers] == [2] * 3
 
     run_cluster(scenario, 3, seed=6)
 
 
 IDLE = {
-    # Probes and the periodic exchange of member tables.
+    # Probes and the periodic membership sync.
     "gossip.Ping",
     "gossip.PingAck",
     "gossip",
     "raft.HeartbeatRequest",
     "raft.HeartbeatResponse",
-    # Anti-entropy of the store.
+    # Anti-entropy in the KV store.
     "rpc",
-    # Keep-alives of links, and of the session that the write has opened.
+    # Keep-alives for links, and for the session that the write opened.
     "link",
     "session",
 }
@@ -121,9 +121,9 @@ def test_idle_cluster_sends_only_periodic_traffic() -> None:
         assert kinds["raft.HeartbeatResponse"] <= (nodes - 1) * (rounds + duration)
         assert kinds["gossip.Ping"] <= nodes * (duration / bounds.T) * 1.1
         assert kinds["gossip"] <= 2 * nodes
-        # The session sends a keep-alive every third of its time to live, and gets an answer.
+        # The session exchanges a keep-alive and a response three times per TTL.
         assert kinds["session"] <= 2 * (duration / (cluster.settings.sync.command_ttl / 3) + 1)
-        # Anti-entropy sends one request and one answer per interval.
+        # Anti-entropy exchanges one request and one response per interval.
         compare = cluster.settings.kv.compare_interval
         assert kinds["rpc"] <= 2 * nodes * (duration / (0.75 * compare) + 1)
         # Nothing was appended to the log.
@@ -315,7 +315,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
         await cluster.ready(within=5.0)
         took = time.process_time() - begun
         assert cluster[1].config._machine.snapshot() == state
-        # The processor time of both nodes. Only a gross slowdown fails.
+        # This is the CPU time of both nodes, so only fail on a gross slowdown.
         print(f"a new node catches up in {took:.2f} s of 5 s")
         assert took < 50.0
 

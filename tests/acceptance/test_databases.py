@@ -1,4 +1,4 @@
-"""Acceptance tests of databases, on simulated clusters."""
+"""Acceptance tests for databases on simulated clusters."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Order:
 
 @pytest.fixture(autouse=True)
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    """A database server that all nodes can use: `shared://NODE@bar`."""
+    """A database server that every node can reach at `shared://NODE@bar`."""
     monkeypatch.setitem(backend.BUILTIN_BACKENDS, "shared", "tests.db.shared:Connection")
     server = SERVERS["bar"] = Server()
     yield server
@@ -50,7 +50,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 
 async def known(cluster: Cluster, database: str, *nodes: int) -> None:
-    """Wait until all nodes know which ones serve a database, and that it is healthy."""
+    """Wait until every node sees `database` as healthy on exactly the given nodes."""
     names = {f"n{number}" for number in nodes}
 
     def is_known() -> bool:
@@ -184,7 +184,7 @@ def test_a_node_whose_clock_is_wrong_keeps_to_the_clock_of_the_database(server: 
         await known(cluster, "bar", 0, 1)
 
         orders = cluster[2].db.table("orders", Order, database="bar")
-        for number in range(10):  # Both nodes write and read some.
+        for number in range(10):  # Each node handles some of the reads and writes.
             await orders.create(f"o-{number}", Order("ann", number), ttl=60.0)
         await cluster.sleep(50.0)
         assert await orders.count() == server.rows.count("orders", RowQuery(0)) == 10
@@ -321,7 +321,7 @@ def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
 
 @pytest.mark.parametrize("writer", [0, 1])
 def test_first_event_of_an_outbox_is_as_prompt_as_later_ones(server: Server, writer: int) -> None:
-    """One of the two nodes publishes the events, and the writer may be the other one."""
+    """Only one of the two nodes relays the outbox, and it isn't necessarily the writer."""
 
     async def scenario(cluster: Cluster) -> None:
         async def write_is_published(number: int) -> None:
@@ -384,7 +384,7 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
         with pytest.raises(RejectedError, match="can't be written directly"):
             await node.db.table("microos_outbox", database="bar").delete("a")
 
-        # The events are stored, but the outbox still has them.
+        # The events get published, but can't be deleted from the outbox.
         server.deletes = False
         await write(0)
         while len(await published()) < len(written):

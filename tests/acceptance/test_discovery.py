@@ -1,4 +1,4 @@
-"""Acceptance tests of service discovery and membership, on simulated clusters."""
+"""Acceptance tests for service discovery and membership on simulated clusters."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
         cluster = run_cluster(scenario, 3, seed=2)
         return cluster.sim.trace_hash(), frames[0]
 
-    # Equal trace hashes: reading sends no frame and runs no task.
+    # Identical trace hashes prove that reading sends no frames and runs no tasks.
     assert traced(reading=True) == traced(reading=False)
 
 
@@ -76,7 +76,7 @@ def test_joining_node_and_cluster_learn_of_each_others_services() -> None:
         await cluster.sleep(1.0)
         cluster.start(3)
         await cluster.wait_until(lambda: len(cluster.nodes) == 4, 1.0)
-        cluster[3].discovery.announce("newcomer")  # It knows no other node yet.
+        cluster[3].discovery.announce("newcomer")  # It hasn't contacted any peer yet.
         joined = cluster.bounds.G + 1.0
         await cluster.wait_until(all_nodes_see(cluster, "newcomer", "n3"), joined)
         await cluster.wait_until(all_nodes_see(cluster, "before", "n0"), joined)
@@ -92,7 +92,7 @@ def test_joining_node_and_cluster_learn_of_each_others_services() -> None:
 
 
 def is_complete(cluster: Cluster) -> bool:
-    """Return whether every running node sees exactly the running nodes alive."""
+    """Return whether every running node sees exactly the running nodes as alive."""
     running = sorted(m.name for m in cluster.machines if m.running)
     return all(
         sorted(m.name for m in node.members() if m.state == MemberState.ALIVE) == running
@@ -104,7 +104,7 @@ def is_complete(cluster: Cluster) -> bool:
 def test_restarted_seed_rejoins_its_cluster() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        # A node that lost its disk is a new member, so only one does.
+        # A node that loses its disk comes back as a new member, so only one of them does.
         for number, silent, disk in ((0, False, True), (1, True, True), (2, True, False)):
             cluster[number].discovery.announce("orders")
             cluster.crash(number, silent=silent)
@@ -114,7 +114,7 @@ def test_restarted_seed_rejoins_its_cluster() -> None:
                 lambda: is_complete(cluster), 10 * cluster.bounds.T, "all nodes see each other"
             )
             cluster[number].discovery.announce("orders")
-            # The next node may stop only when this one is a voter again.
+            # Don't stop the next node until this one is a voter again.
             await cluster.ready(60.0)
 
         assert [m.boot for m in cluster.machines] == [2, 2, 2, 1, 1]
@@ -208,6 +208,6 @@ def test_reading_one_of_a_thousand_services_is_fast() -> None:
         took = (time.perf_counter() - begun) / 1000
 
         print(f"discovery.instances {took * 1e6:.2f} us of 50 us")
-        assert took < 5e-3  # Only a gross slowdown fails.
+        assert took < 5e-3  # Only fail on a gross slowdown.
 
     run_cluster(scenario, 4)

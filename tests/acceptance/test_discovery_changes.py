@@ -1,4 +1,4 @@
-"""Acceptance tests of how the view of services changes, on simulated clusters."""
+"""Acceptance tests for changes to the service catalog on simulated clusters."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ def orders(number: int) -> list[Service]:
 
 
 def states(cluster: Cluster, number: int) -> dict[str, str]:
-    """Return the states of the instances of `orders` by node, as one node sees them."""
+    """Return the state of each `orders` instance by node, as machine `number` sees it."""
     return {i.name: i.state for i in cluster[number].discovery.instances("orders")}
 
 
 def all_alive(cluster: Cluster) -> bool:
-    """Return whether every running node sees an alive instance on exactly the running nodes."""
+    """Return whether every running node sees live instances on exactly the running nodes."""
     running = {m.name: "alive" for m in cluster.machines if m.running}
     return all(states(cluster, m.number) == running for m in cluster.machines if m.running)
 
 
 class Follower:
-    """Applies the changes of `orders` that one node reports."""
+    """Tracks `orders` by applying the changes that one node reports."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.number = number
         self.node = cluster[number]
         self.view: dict[str, Instance] = {}
         self.kinds: dict[str, list[str]] = {}
-        """The kinds of change without the initial ones, by name of the instance."""
+        """The kinds of change reported for each instance name, excluding the initial listing."""
         cluster.start_soon(self._run)
 
     async def _run(self) -> None:
@@ -71,7 +71,7 @@ def test_instances_stay_listed_while_most_members_are_missing(seed: int) -> None
         followers = [Follower(cluster, number) for number in (0, 3, 9)]
         await cluster.sleep(1.0)
 
-        # The four nodes keep all instances. The six others are the majority and remove four.
+        # The minority keeps all instances listed, while the majority removes the missing four.
         cluster.partition(range(4), range(4, 10))
         await cluster.sleep(cluster.bounds.S + cluster.bounds.T)
         for number in range(4):
@@ -117,7 +117,8 @@ def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None
                     is_split = True
                 case _ if is_split:
                     cluster.heal()
-                    await cluster.sleep(10.0)  # A node that leaves earlier may be reported dead.
+                    # A node that leaves any sooner might be reported as dead.
+                    await cluster.sleep(10.0)
                     is_split = False
             await cluster.sleep(chance.choice((0.1, 1.0, 12.0)))
         cluster.heal()
@@ -134,7 +135,7 @@ def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None
             if follower.node in cluster.nodes:
                 assert sorted(follower.view.values(), key=lambda i: i.node) == [*found]
 
-        # A crash is one removal on every other node.
+        # Every other node reports a crash as a single removal.
         before = {
             node.id: len(node.discovery.history("orders", limit=9999)) for node in cluster.nodes
         }
@@ -203,7 +204,7 @@ def test_versions_withdrawn_services_and_restarts_leave_no_old_instance() -> Non
         await cluster.wait_until(lambda: versions() == [{"n1": "2", "n2": "2"}] * 3, spread)
         assert all(len(node.discovery.instances("stock")) == 3 for node in cluster.nodes)
 
-        # The restarted process has the same id, and announces something else.
+        # The restarted process keeps its node ID but announces different services.
         id = cluster[2].id
         cluster.crash(2, silent=True)
         cluster.restart(2)
@@ -269,7 +270,7 @@ def test_every_node_answers_about_endpoints_heartbeats_and_history() -> None:
             heard = discovery.heartbeats()
             assert len(heard) == 4
             assert (heard[-1].name, heard[-1].state) == ("n4", "dead")
-            on_its_way = 0.01  # [s]
+            on_its_way = 0.01  # Allow for network latency, in seconds.
             assert heard[-1].time <= crashed[number] + on_its_way < heard[-2].time
             assert discovery.heartbeats(after=heard[-1].time) == heard[:-1]
             assert discovery.heartbeats(limit=2, offset=1) == heard[1:3]
@@ -286,13 +287,13 @@ def test_every_node_answers_about_endpoints_heartbeats_and_history() -> None:
 def test_a_broken_path_between_two_nodes_kills_neither() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster.rules.cut("n0", "n4")  # In one direction.
+        cluster.rules.cut("n0", "n4")  # In one direction only.
         cluster.partition([1], [2])
         await cluster.sleep(3 * cluster.bounds.S)
         assert all_alive(cluster)
 
     cluster = run_cluster(scenario, 5, services=orders)
-    # Without indirect probes, both would be suspected, and refute it in time.
+    # Without indirect probes, both would be suspected and would then refute the suspicion.
     names = {type(note.what).__name__ for note in cluster.notes}
     assert not names & {"MemberDied", "MemberSuspected"}, names
 
@@ -311,7 +312,9 @@ def test_other_nodes_use_the_advertised_address() -> None:
 
 def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
     def upgrade(node: Node) -> None:
-        """Let a node send what a newer version may add: fields, messages and a version."""
+        """Make a node act like a newer release, with extra fields, messages and a higher
+        version.
+        """
         membership, links = node._kernel.members.gossip, node._kernel.transport.links
         send, hello = membership._send, links.me
 

@@ -1,4 +1,4 @@
-"""Acceptance tests of durable events, on simulated clusters."""
+"""Acceptance tests for durable events on simulated clusters."""
 
 from __future__ import annotations
 
@@ -42,23 +42,23 @@ class Order:
 
 
 class Run(msgspec.Struct, frozen=True):
-    """One run of a handler."""
+    """One invocation of a handler."""
 
     machine: int
     value: Any
     event: Event[Any]
     begun: float
-    """World time [s]."""
+    """The start of the invocation, in seconds of simulation time."""
 
 
 class Group:
-    """A group of durable subscribers that records its handler runs.
+    """A consumer group that records every invocation of its handler.
 
     Args:
-        machines: Numbers of the machines that have a member.
-        topics: A pattern.
-        type: Of the events.
-        options: Of `Service.on`.
+        machines: The numbers of the machines that run a consumer.
+        topics: The topic pattern to subscribe to.
+        type: The type of the event values.
+        options: Keyword arguments for `Service.on`.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Group:
         self.machines = machines
         self.runs: list[Run] = []
         self.before: Callable[[Run], Awaitable[None]] = nothing
-        """Awaited by each handler."""
+        """A hook that each handler invocation awaits."""
         self._topics = topics
         self._type = type
         self._options = options
@@ -99,12 +99,12 @@ async def nothing(run: Run) -> None: ...
 
 
 def members(*groups: Group) -> Callable[[int], list[Service]]:
-    """Return the services of each machine."""
+    """Return a function that maps a machine number to its services."""
     return lambda machine: [g.service(machine) for g in groups if machine in g.machines]
 
 
 async def joined(cluster: Cluster, *groups: Group) -> None:
-    """Wait until all members of the groups have partitions."""
+    """Wait until every consumer of these groups has been assigned partitions."""
     await cluster.ready()
     state = cluster.nodes[0].event._consumer_groups.machine.groups
 
@@ -119,7 +119,7 @@ async def joined(cluster: Cluster, *groups: Group) -> None:
     await cluster.wait_until(all_joined, 10.0, "all members have joined")
 
 
-# Values, their defaults, and subscribers of each kind.
+# Values, defaults and the different kinds of subscriber.
 
 
 def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
@@ -170,7 +170,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
         await a.event.topic("order.paid").publish('{"id": 2}', content_type="application/json")
         await cluster.wait_until(lambda: group.values == [Order(1), Order(2)], 1.0)
 
-        # Messages go only to nodes that have subscribed to their topic.
+        # Messages are only sent to nodes that subscribe to their topic.
         async with cluster[1].subscribe("chat.*") as messages:
             await cluster.sleep(1.0)
             packets = cluster.capture()
@@ -186,7 +186,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
     run_cluster(scenario, 4, seed=50, seeds=1, first=1, settings=SETTINGS, services=services)
 
 
-# Groups and crashes.
+# Consumer groups and crashes.
 
 
 def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
@@ -234,7 +234,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
 
 
 def key_of(cluster: Cluster, machine: int) -> str:
-    """Return a key whose events the member on a machine handles."""
+    """Return a key whose partition is assigned to the consumer on `machine`."""
     node = cluster[machine]
     state = node.event._consumer_groups.machine.groups["mailer"]
     names = {member: found.node for member, found in state.consumers}
@@ -246,14 +246,14 @@ def key_of(cluster: Cluster, machine: int) -> str:
 
 
 class Publisher:
-    """Publishes numbered events in batches, and repeats a batch whose outcome is unknown."""
+    """Publishes numbered events in batches, retrying any batch whose outcome is unknown."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self._cluster = cluster
         self._random = Random(name)
         self.name = name
         self.acknowledged: list[tuple[str, str, int]] = []
-        """(publisher, key, number)."""
+        """The (publisher, key, number) of each acknowledged event."""
 
     async def run(self, batches: int, size: int) -> None:
         for batch in range(batches):
@@ -267,7 +267,7 @@ class Publisher:
     async def _publish(self, values: list[tuple[str, str, int]]) -> bool:
         node = self._random.choice(self._cluster.nodes)
         keys, ids = [key for _, key, _ in values], [f"{self.name}{n}" for _, _, n in values]
-        # If the node crashes, the call never ends.
+        # If the node crashes, the call never returns.
         with trio.move_on_after(3.0), suppress(MicroosError):
             topic = node.event.topic("order.placed")
             await topic.publish_many(values, keys=keys, ids=ids, timeout=2.0)
@@ -351,7 +351,7 @@ def test_larger_side_of_a_partition_publishes_and_both_sides_send_messages() -> 
     run_cluster(scenario, 5, seed=53, settings=SETTINGS, services=members(group))
 
 
-# Subscribers that are slow, or fail.
+# Slow and failing subscribers.
 
 
 def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
@@ -398,7 +398,7 @@ def test_member_that_was_suspended_begins_no_event_of_another_member() -> None:
         key = key_of(cluster, 0)
         await cluster[2].event.topic("order.placed").publish_many(range(30), keys=[key] * 30)
         await cluster.wait_until(lambda: bool(group.runs), 1.0)
-        # The pause holds back the timers of the node, also that of its session.
+        # Pausing the node also stalls its timers, including the session's.
         cluster.pause(0, TTL + 10.0)
         await cluster.wait_until(lambda: group.values[-1] == 29, 30.0)
         taken = next(n for n, run in enumerate(group.runs) if run.machine == 1)
@@ -457,7 +457,7 @@ def test_failing_event_is_repeated_with_growing_pauses_and_then_becomes_a_dead_l
     assert any("event seven, attempt 2: " in line and "no address" in line for line in lines)
 
 
-# Old events.
+# Retention.
 
 
 def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
@@ -467,9 +467,7 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
-        await cluster[0].event.retention(
-            seconds=240
-        )  # A chunk is closed after a tenth of a minute.
+        await cluster[0].event.retention(seconds=240)  # Chunks are rolled over after 6 s.
         for round in range(4):
             for number, topic in enumerate(("order.placed", "payment.made", "parcel.sent")):
                 for key in ("order-7", f"order-{round}0"):
@@ -502,7 +500,7 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
             chain = await node.event.chain("order-7")
             assert [(event.origin, event.value) for event in chain] == expected
 
-        # In the order of the log.
+        # Results are in log order.
         events = await cluster[1].event.search(limit=100)
         assert len(events) == 24
         assert events == sorted(events, key=lambda event: event.position)
@@ -521,7 +519,7 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
             async with node.event.topic("**").subscribe(after=events[20].position) as resumed:
                 assert await anext(resumed) == events[21]
 
-        # A restarted member continues, and reads its own files.
+        # A restarted member resumes from its own chunk files.
         cluster.restart(0)
         await cluster.ready()
         before = group.values
@@ -573,7 +571,7 @@ def test_events_are_kept_for_their_time_and_size_during_an_hour() -> None:
             if number % 6 == 5:
                 kept = len(await events.search("load.*", limit=1000))
                 young = sum(cluster.now - time < 600.0 for time in published)
-                # Events are removed together with those of half a minute.
+                # Events are deleted 30 seconds' worth at a time.
                 expected = range(young, young + 5) if number < 240 else range(25, 31)
                 assert kept in expected
                 assert len(await chunk_files(cluster, 0)) <= 80
@@ -608,13 +606,13 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
     assert (expired.group, expired.count) == ("slow", 100)
 
 
-# Events of microos itself.
+# System events.
 
 TAKE = microos.remote("shop.take", returns=None)
 
 
 def about(events: list[Event[Any]], topic: str, field: str = "node") -> list[Any]:
-    """Return one field of all events of `microos.TOPIC`, sorted."""
+    """Return the sorted values of `field` in all `microos.TOPIC` events."""
     return sorted(event.value[field] for event in events if event.topic == f"microos.{topic}")
 
 
@@ -679,7 +677,7 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
             await cluster.wait_until(is_reported, cluster.bounds.S + 2 * cluster.bounds.E + 1.0)
             await cluster.sleep(TTL + 1.0)
 
-        await cluster.sleep(5.0)  # The ring changes some time after a death.
+        await cluster.sleep(5.0)  # The ring only changes a while after a node is declared dead.
         events = await cluster[caller].event.search("microos.**", limit=1000)
         await cluster.sleep(10.0)
         assert await cluster[caller].event.search("microos.**", limit=1000) == events

@@ -1,4 +1,4 @@
-"""Acceptance tests of clocks and queue bounds, on simulated clusters."""
+"""Acceptance tests for clocks and queue bounds on simulated clusters."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
 
             nursery.start_soon(hold)
             await held.wait()
-            await cluster.sleep(0.5)  # Until all nodes have applied the grant.
+            await cluster.sleep(0.5)  # Let every node apply the grant.
             before = [
                 {m.node_id: (m.state, m.incarnation) for m in n.members()} for n in cluster.nodes
             ]
@@ -53,7 +53,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
             for number in range(5):
                 cluster.shift_wall_clock(number, HOUR if number % 2 else -HOUR)
                 versions += [await node.config.set("ledger", number) for node in cluster.nodes]
-                await cluster.sleep(3.0)  # Longer than the ttl and than the longest suspicion.
+                await cluster.sleep(3.0)  # Outlast both the TTL and the longest suspicion timeout.
             assert cluster[3].sync.owner("ledger") == token is not None
             nursery.cancel_scope.cancel()
 
@@ -106,7 +106,7 @@ def test_lease_expiry_does_not_depend_on_wall_clocks() -> None:
 
 
 def slow_settings() -> Settings:
-    """Return settings with long intervals, so that simulating an hour takes little time."""
+    """Return settings with long intervals, so that an hour is cheap to simulate."""
     wan = Settings.wan()
     gossip = replace(wan.gossip, probe_interval=60.0, gossip_interval=5.0, reconnect_interval=60.0)
     raft = replace(wan.raft, election_timeout_max=100.0, heartbeat_interval=10.0, dead_after=2000.0)
@@ -141,7 +141,7 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
             labels.append((await anext(states))[0].labels["number"])
 
     async def stall_in_control(cluster: Cluster) -> None:
-        """Watch a path on node 1 through a control connection, and read nothing."""
+        """Watch a path on node 1 over a control connection, without ever reading from it."""
         stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
         ask = Request(1, "config.watch", HOUR, {"path": "limits"})
         label = label_hash(cluster.settings.cluster)
@@ -162,7 +162,7 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
             nursery.start_soon(stall_in_control, cluster)
             begun = cluster.now
             for number in range(120):
-                # Large values fill all buffers of the client that does not read.
+                # Large values fill all buffers on the way to the stalled client.
                 value = {"number": number, "ballast": "x" * 20_000}
                 await cluster[number % 3].config.set("limits", value, timeout=600.0)
                 cluster[0].discovery.announce("orders", labels={"number": str(number)})
@@ -172,7 +172,7 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
                 clients.append(sizes["control.clients"])
             assert cluster.now - begun < HOUR + 60.0
 
-        # Both watches skipped to the latest state. The client that did not read was disconnected.
+        # Both watches skipped to the latest state, and the stalled client was disconnected.
         assert versions == [1, 121]
         assert labels == ["119"]
         assert (clients[0], clients[-1]) == (1, 0)

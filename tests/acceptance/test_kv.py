@@ -1,4 +1,4 @@
-"""Acceptance tests of the store, on simulated clusters."""
+"""Acceptance tests for the key-value store on simulated clusters."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def settings_with(*, kv: dict[str, Any] | None = None, **ring: Any) -> Settings:
 
 
 async def ready(cluster: Cluster) -> None:
-    """Wait until the ring is settled and every node has complete copies."""
+    """Wait until the ring has settled and all replicas are in sync."""
     await cluster.ready()
     participants = {n.id for n in cluster.nodes if n._kernel.settings.ring.participate}
 
@@ -57,7 +57,7 @@ def bucket(cluster: Cluster, number: int, name: str = "things", **options: Any) 
 
 
 def owners(cluster: Cluster, key: str, name: str = "things") -> list[int]:
-    """Return the machines that own a key, in order, as the first running node sees them."""
+    """Return a key's replica owners in preference order, as the first running node sees them."""
     ids = {node.id: number for number, node in numbered(cluster).items()}
     ring = next(iter(numbered(cluster).values())).kv._driver.core.ring
     return [
@@ -70,7 +70,7 @@ def numbered(cluster: Cluster) -> dict[int, Any]:
 
 
 def copies(cluster: Cluster, key: str, name: str = "things") -> list[bytes | None]:
-    """Return the entry of a key on each of its running owners."""
+    """Return the stored entry for `key` on each of its running replica owners."""
     slot, full = slot_of(seed_of(name), key.encode()), name_of(name, key.encode())
     found = []
     for number in owners(cluster, key, name):
@@ -164,7 +164,7 @@ def test_read_after_two_crashes_returns_the_value_or_raises_no_quorum(seed: int)
         things = bucket(cluster, rest[0], consistency="one")
         assert await things.get("k") == 7
 
-        # The restarted nodes are new owners. They copy the value from the survivor.
+        # The restarted nodes count as new owners, so they fetch the value from the survivor.
         cluster.restart(first)
         cluster.restart(second)
         await cluster.sleep(1.0)
@@ -264,7 +264,7 @@ def test_orderly_leave_loses_nothing_even_with_a_single_remaining_owner() -> Non
         )
         assert await all_of(cluster, 0, keys) == expected
 
-        # The last owner hands its copies over to a node that has just joined.
+        # The last owner hands its replicas over to a node that has just joined.
         cluster.start(2)
         await cluster.wait_until(cluster.machines[2].opened.is_set, 10.0, "node 2 has opened")
         await cluster.sleep(0.5)
@@ -321,7 +321,7 @@ def test_all_copies_are_restored_after_a_crash(seed: int) -> None:
         took = await cluster.wait_until(is_replicated, 60.0, "every key has all copies")
         assert took <= 30 * cluster.bounds.T
 
-        # So a second crash loses nothing either.
+        # With the replicas restored, a second crash loses nothing either.
         cluster.crash((victim + 1) % 5)
         for n in range(0, 500, 7):
             assert await bucket(cluster, watcher).get(keys[n]) == n
@@ -360,7 +360,7 @@ def test_value_expires_on_every_node_within_a_tick(ttl: float) -> None:
 
 
 def check_copies(cluster: Cluster, keys: list[str], end: float, *, slack: float = 0.0) -> None:
-    """Check that no node, owner or not, has a value after its expiry, or loses it before."""
+    """Assert that no node, owner or not, keeps a value past its expiry or drops it early."""
     tick = cluster.bounds.tick
     for key in keys:
         slot, name = slot_of(seed_of("things"), key.encode()), name_of("things", key.encode())
@@ -381,8 +381,8 @@ def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
         await ready(cluster)
         cluster.shift_wall_clock(seed, 3600.0)
         cluster.shift_wall_clock(3 - seed, -3600.0)
-        # Node 4 misses the writes and gets the values by repair. Node 5 joins later and gets them
-        # by slot transfer.
+        # Node 4 misses the writes and receives the values through repair. Node 5 joins later and
+        # receives them through slot transfer.
         cluster.partition([4], [0, 1, 2, 3, 5])
         isolated = core_of(cluster, 4).me
         await cluster.wait_until(
@@ -451,7 +451,7 @@ def test_time_to_live_does_not_depend_on_wall_clocks() -> None:
 
 @pytest.mark.parametrize("away", [1.5, 15.0])
 def test_replica_that_missed_a_delete_does_not_restore_the_value(away: float) -> None:
-    """The replica returns while it is still an owner, or after new owners have replaced it."""
+    """The replica comes back either while it is still an owner or after it has been replaced."""
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -488,7 +488,7 @@ def test_replica_that_missed_a_delete_does_not_restore_the_value(away: float) ->
 
 
 async def delete_with_retries(cluster: Cluster, things: Bucket[int], key: str) -> None:
-    """Delete a key; retry if there is no quorum or the outcome is unknown."""
+    """Delete a key, retrying when there is no quorum or the outcome is unknown."""
     while True:
         try:
             await things.delete(key, timeout=2.0)
@@ -547,7 +547,7 @@ def test_copies_converge_to_the_highest_version_after_a_partition(duration: floa
                 except UncertainError as error:
                     uncertain[key][number_of_fact(error)] = value
                 except NoQuorumError:
-                    pass  # No owner of the key is on this side of the partition.
+                    pass  # None of the key's owners is on this side of the partition.
 
         cluster.partition([0, 1, 2], [3, 4])
         await cluster.sleep(0.5)
@@ -564,7 +564,7 @@ def test_copies_converge_to_the_highest_version_after_a_partition(duration: floa
         for key, found in written.items():
             kept = {version_to_int(version_of(entry)) for entry in copies(cluster, key)}
             [highest] = kept
-            # A write without acknowledgement may also have taken effect.
+            # An unacknowledged write may have taken effect too.
             assert highest == max(found) or (highest > max(found) and highest in uncertain[key])
             for number in range(5):
                 item = await bucket(cluster, number, consistency="one").read(key)

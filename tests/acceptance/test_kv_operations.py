@@ -1,4 +1,4 @@
-"""Acceptance tests of scans, watches, counters and operations on many keys."""
+"""Acceptance tests for scans, watches, counters and batch operations in the KV store."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> Non
 
 
 def test_counters_and_conditional_writes_are_linearizable() -> None:
-    """Clients on all nodes change one key. Each written value is unique."""
+    """Clients on every node race to change one key, each writing unique values."""
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -119,7 +119,7 @@ def test_a_crash_loses_no_acknowledged_increment() -> None:
                     await bucket(cluster, number).incr("hits")
                     counted += 1
                 except UnavailableError:
-                    pass  # It has not counted.
+                    pass  # The increment wasn't applied.
                 except MicroosError:
                     uncertain += 1
 
@@ -220,7 +220,7 @@ def test_a_stale_copy_is_repaired_by_a_read_and_without_one() -> None:
 
 
 def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
-    """One node misses the newest values. The other two evict them, and the writer crashes."""
+    """One node misses the latest values, the other two evict them, and the writer crashes."""
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -245,7 +245,8 @@ def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
 def test_operations_on_many_keys_share_their_requests() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
-        await cluster.sleep(0.5)  # The last requests of the initial transfer would be counted too.
+        # Let the initial transfer finish, so that its requests aren't counted.
+        await cluster.sleep(0.5)
         things = bucket(cluster, 0)
         values = {f"key {n}": n for n in range(100)}
         frames = cluster.count_frames()

@@ -1,4 +1,4 @@
-"""Acceptance tests of rate limits and of the adaptive limit, on simulated clusters."""
+"""Acceptance tests for rate limits and adaptive load shedding on simulated clusters."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ USE = microos.remote("api.use", returns=int)
 
 
 class Load:
-    """Callers at steady rates, and the outcomes of their calls."""
+    """Generates calls at constant rates and records their outcomes."""
 
     def __init__(self, cluster: Cluster, timeout: float = 1.0) -> None:
         self._cluster = cluster
         self._timeout = timeout
         self.answered: list[float] = []
-        """World times of the answers [s]."""
+        """The arrival time of each response, in seconds of simulation time."""
         self.refused: list[OverloadedError] = []
 
     async def run(self, rates: dict[int, float], seconds: float) -> float:
-        """Call at these rates, by caller; return the answers per second."""
+        """Call from each machine at its rate, and return the throughput in responses per second."""
         before = len(self.answered)
         async with trio.open_nursery() as nursery:
             for caller, rate in rates.items():
@@ -56,7 +56,7 @@ def api_on(
     has_work: bool = False,
     **limit: float,
 ) -> Callable[[int], Sequence[Service]]:
-    """Return the services of each machine: `api.use` on some of them."""
+    """Return a service factory that serves `api.use` on some of the machines."""
 
     def services(machine: int) -> Sequence[Service]:
         if machine not in machines:
@@ -77,7 +77,7 @@ def api_on(
 
 
 def reachable(node: microos.Node) -> int:
-    """Return how many instances the node can reach, as far as it knows."""
+    """Return the number of instances that `node` considers reachable."""
     return sum(instance.reachable for instance in node.discovery.instances("api"))
 
 
@@ -107,11 +107,11 @@ def test_calls_that_wait_run_in_order_and_within_their_deadlines() -> None:
 
         await load.run({0: 1000}, seconds=0.1)
 
-        # 10 at once, and one each 10 ms until the deadlines.
+        # A burst of 10, then one every 10 ms until the deadlines expire.
         assert 55 <= len(load.answered) <= 72
         assert load.answered == sorted(load.answered)
         assert load.answered[-1] - begun <= 0.62
-        # The last ones may end a moment too late.
+        # The last few may just miss their deadline.
         assert 97 <= len(load.refused) + len(load.answered) <= 100
 
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
@@ -128,7 +128,7 @@ def test_a_shared_rate_holds_for_all_callers_together() -> None:
 
         cluster.partition([0, 1], [2, 3, 4])
         assert await load.run({0: 150.0, 2: 150.0}, seconds=1.0) <= 120
-        # Each side declares the other one dead.
+        # Each side declares the other dead.
         await cluster.wait_until(lambda: reachable(cluster[0]) == 2, 20.0)
         await cluster.wait_until(lambda: reachable(cluster[2]) == 3, 20.0)
         await cluster.sleep(1.0)
@@ -159,7 +159,7 @@ def test_an_overloaded_instance_with_an_adaptive_limit_keeps_its_rate() -> None:
         services = api_on(1, adaptive_limit=adaptive, has_work=True)
         run_cluster(partial(scenario, adaptive=adaptive), 2, seed=1, services=services)
 
-    # One worker with 20 ms a call can answer 50 calls a second.
+    # At 20 ms per call, a single worker can handle 50 calls per second.
     print(f"{rates[True]} calls/s of 50, without an adaptive limit {rates[False]}")
     assert rates[True] >= 40
     assert rates[False] < 25

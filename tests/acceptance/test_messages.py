@@ -1,4 +1,4 @@
-"""Acceptance tests of messages between nodes, on simulated clusters."""
+"""Acceptance tests for pub/sub messages on simulated clusters."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class Order:
 
 
 class Subscribers:
-    """Nodes 1, 2 and 3 subscribe to orders: each of them, and as one group."""
+    """Nodes 1, 2 and 3 subscribe to orders, both individually and as one group."""
 
     def __init__(self) -> None:
         self.read: Counter[tuple[int, int]] = Counter()
-        """By node and order."""
+        """Deliveries to the individual subscribers, by (node, order ID)."""
         self.shared: Counter[int] = Counter()
-        """By order."""
+        """Deliveries to the group, by order ID."""
         self.topics: set[str] = set()
 
     def __call__(self, node: int) -> tuple[Service, ...]:
@@ -52,7 +52,7 @@ class Subscribers:
 
 
 async def wait_until_subscribed(cluster: Cluster, count: int) -> None:
-    """Wait until node 0 knows `count` nodes with subscriptions."""
+    """Wait until node 0 has seen the subscriptions of `count` nodes."""
     await cluster.ready()
     discovery = cluster[0].discovery
     await cluster.wait_until(lambda: len(discovery.instances("watcher")) == count, 5.0)
@@ -103,7 +103,7 @@ def test_new_subscription_works_once_gossip_has_spread_it() -> None:
                 await cluster[0].publish("order.paid", Order(8))
                 await cluster.sleep(1.0)
                 nursery.cancel_scope.cancel()
-        got.sort(key=lambda message: message[1].id)  # Messages have no order.
+        got.sort(key=lambda message: message[1].id)  # Messages are unordered.
         assert got == [*[("order.paid", Order(7))] * 5, ("order.paid", Order(8))]
         await cluster.sleep(cluster.bounds.G + 1.0)
         assert await cluster[0].publish("order.paid", Order(7)) == 0
@@ -123,7 +123,7 @@ def test_group_loses_no_message_when_one_of_its_members_ends() -> None:
         async with cluster[1].subscribe("order.*", type=int, group="pool") as staying:
             async with cluster[2].subscribe("order.*", group="pool"):
                 await cluster.sleep(cluster.bounds.G + 1.0)
-            # Gossip has not told node 0 yet that the second member has ended.
+            # Node 0 hasn't learned yet that the second subscriber has stopped.
             for number in range(20):
                 assert await cluster[0].publish("order.paid", number) == 1
             await cluster.sleep(1.0)

@@ -1,4 +1,6 @@
-"""Observers: nodes that hold no copy of the log, because enough others do (`raft.learners`)."""
+"""Acceptance tests for observers, the nodes beyond `raft.learners` that don't store the Raft
+log.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +89,7 @@ def test_an_observer_replaces_a_lost_voter_and_keeps_its_locks() -> None:
 
 
 def test_nodes_return_to_their_place_after_a_restart() -> None:
-    """A voter that was replaced meanwhile returns as an observer."""
+    """A voter that was replaced while it was down comes back as an observer."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -224,7 +226,7 @@ def test_an_observer_keeps_its_locks_while_it_gets_a_log_on_a_slow_disk() -> Non
 
 @pytest.mark.parametrize("way", ["stop", "crash"])
 def test_permanent_observers_never_vote_and_outlast_a_restart_of_the_only_voter(way: str) -> None:
-    """This is how the workers that share a directory experience its takeover."""
+    """This is what workers that share a data directory see when one of them takes it over."""
     handled: list[int] = []
     mailer = microos.Service("mailer")
 

@@ -1,6 +1,6 @@
-"""Failures of machines cost no acknowledged change, as long as most disks survive.
+"""Machine failures never lose an acknowledged write, as long as a majority of disks survives.
 
-Meanwhile, clients write on all nodes, and messages are lost.
+Throughout each scenario, clients write on every node and the network drops messages.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Written = dict[int, int]
 
 
 async def write(node: Node, value: int, written: Written) -> None:
-    """Change the document once. The task ends with the process of its node."""
+    """Write the document once. The task dies with its node's process."""
     with suppress(MicroosError):
         written[await node.config.set("orders", value, timeout=5.0)] = value
 
@@ -38,7 +38,7 @@ async def write_often(cluster: Cluster, written: Written) -> None:
         await cluster.sleep(0.2)
 
 
-# Failures.
+# Failure scenarios.
 
 
 async def all_machines_lose_power(cluster: Cluster) -> None:

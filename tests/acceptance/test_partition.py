@@ -1,4 +1,4 @@
-"""Each package keeps the guarantees of docs/guarantees.md during a partition, and recovers."""
+"""Each package behaves as docs/guarantees.md specifies during a network partition, and recovers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ GUARANTEES = Path(__file__).parents[2] / "docs" / "guarantees.md"
 
 
 def documented() -> dict[str, list[set[str]]]:
-    """Return the errors that each package raises on the larger and the smaller side."""
+    """Return each package's documented errors for the majority and the minority side."""
     text = GUARANTEES.read_text(encoding="utf-8").partition("\n## Partitions\n")[2]
     rows = re.findall(r"^\| (\w+) \|(.*)\|(.*)\|$", text.partition("\n## ")[0], re.MULTILINE)
     return {
@@ -84,7 +84,7 @@ def test_both_sides_of_a_partition_work_as_documented_and_agree_afterwards() -> 
         def has_leader() -> bool:
             return any(cluster[machine].statistics().leader for machine in small)
 
-        # Until then, a change may end with an UncertainError.
+        # Until the leader steps down, writes may raise UncertainError.
         await cluster.wait_until(lambda: not has_leader(), 2 * cluster.bounds.E)
         uses = [
             [Uses(cluster, machine, side, ("small", "large"), key) for machine in side]

@@ -1,4 +1,4 @@
-"""One cluster over two regions that are 80 ms apart, with a cut between them."""
+"""A cluster that spans two regions 80 ms apart survives a partition between them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KEYS = range(12)
 
 
 async def ready(cluster: Cluster) -> None:
-    """Wait until the cluster is ready, and all keys have all their copies."""
+    """Wait until the cluster is ready and every key is fully replicated."""
     await cluster.ready(60.0)
     await cluster.wait_until(
         lambda: all(node.kv.statistics().under_replicated == 0 for node in cluster.nodes), 60.0
@@ -29,7 +29,7 @@ async def ready(cluster: Cluster) -> None:
 
 
 async def call_from_all(cluster: Cluster) -> None:
-    """Check that calls are answered in the region of their caller, without a delay."""
+    """Assert that calls are served in the caller's region, without cross-region latency."""
     for caller in range(len(ZONES)):
         for number in range(5):
             begun = cluster.now
@@ -39,7 +39,7 @@ async def call_from_all(cluster: Cluster) -> None:
 
 
 async def put(cluster: Cluster, machine: int, value: int) -> set[int]:
-    """Write to all keys; return those for which the write was acknowledged."""
+    """Write every key, and return the keys whose write was acknowledged."""
     done = set()
     for key in KEYS:
         try:
@@ -51,13 +51,13 @@ async def put(cluster: Cluster, machine: int, value: int) -> set[int]:
 
 
 async def hold(cluster: Cluster, machine: int, wait: float = 30.0) -> int:
-    """Acquire and release a lock; return its fencing token."""
+    """Acquire and release a lock, and return its fencing token."""
     async with cluster[machine].sync.lock("ledger", wait=wait) as lease:
         return lease.token
 
 
 def regions_of(cluster: Cluster, nodes: Iterable[str]) -> Counter[str]:
-    """Return how many of these nodes are in each region, given their names or ids."""
+    """Count the given nodes, identified by name or ID, per region."""
     zones = {}
     for machine in cluster.machines:
         assert machine.node is not None
@@ -74,7 +74,7 @@ def test_both_regions_work_through_a_cut_between_them_and_lose_nothing(seed: int
             return regions_of(cluster, cluster[0].statistics().voters)
 
         await cluster.wait_until(lambda: sorted(voters().values()) == [2, 3], 60.0)
-        # Config and locks need a majority of the voters, which is in the first of these regions.
+        # Config and locks need a quorum of voters, which only `major` has.
         major, minor = (cluster.regions()[region] for region, _ in voters().most_common())
         for [row] in cluster[0].kv._ring().replica_sets:
             assert len(regions_of(cluster, [owner.node_id for owner in row])) == 2
@@ -91,7 +91,7 @@ def test_both_regions_work_through_a_cut_between_them_and_lose_nothing(seed: int
             await cluster[minor[0]].config.set("limit", 2, timeout=5.0)
         with pytest.raises(MicroosError):
             await hold(cluster, minor[0], wait=5.0)
-        # Each key is usable in the region that has two of its three copies.
+        # Each key stays available in the region that holds two of its three replicas.
         in_major, in_minor = await put(cluster, major[0], 1), await put(cluster, minor[0], 2)
         assert in_major and in_minor and not in_major & in_minor and in_major | in_minor == {*KEYS}
         await call_from_all(cluster)

@@ -1,4 +1,4 @@
-"""Acceptance tests of the router, on simulated clusters."""
+"""Acceptance tests for the router on simulated clusters."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 TICK = 0.010001
-"""Deadlines of calls are rounded up to a multiple of this [s]."""
+"""Call deadlines are rounded up to a multiple of this many seconds."""
 
 ROUND_TRIP_MAX = 0.05
-"""Upper bound of a round trip, for the fixed seeds of these tests [s]."""
+"""An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
 
 ROUNDING = 0.001
-"""More than any rounding error of a time [s]."""
+"""A margin for rounding errors in times, in seconds."""
 
 
-# Picking.
+# Instance selection.
 
 
 @pytest.mark.slow
@@ -70,7 +70,7 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
         assert len(picked) == (5 if picking else 0)
         return cluster.sim.trace_hash(), frames[0]
 
-    # Equal trace hashes: picking sends no frame and runs no task.
+    # Identical trace hashes prove that picking sends no frames and runs no tasks.
     assert traced(picking=True) == traced(picking=False)
 
 
@@ -85,7 +85,7 @@ def test_crash_of_another_node_does_not_delay_calls(victim: int, silent: bool) -
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)
         async with trio.open_nursery() as nursery:
-            # Calls that were running on a machine that vanishes end by their timeout.
+            # Calls in flight to a machine that vanishes run into their timeout.
             make = partial(calls.make, cluster, lambda: (0,), rate=100, until=stop, timeout=1.0)
             nursery.start_soon(make)
             await cluster.sleep(2.0)
@@ -133,14 +133,14 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
         made = len(calls.errors)
         assert made >= 1400
         assert all(isinstance(error, UnavailableError) for *_, error in calls.errors)
-        # The budget counts the last ten slots of one second, so it holds for any nine seconds.
+        # The budget's window is ten one-second buckets, so it holds for any nine seconds.
         for begin in range(21):
             since = work.runs[0].begun + begin
             repeated = [r for r in work.runs if r.call.attempt > 1 and 0 <= r.begun - since < 9.0]
             assert len(repeated) <= RESERVE + share * (10 * RATE + 1)
         (figures,) = cluster[0].router.statistics().endpoints
         assert figures.retries == len(work.runs) - made > 0
-        # Every retry went to an instance that had not been called yet.
+        # Every retry went to an instance that hadn't been tried yet.
         for id in range(made):
             machines = [run.machine for run in work.runs_of(id)]
             assert len(set(machines)) == len(machines)
@@ -250,7 +250,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             assert (cluster.now, refused.reason) == (begun, "open")
             return refused.facts["retry_after"]
 
-        # Three failures and a success are not four failures in a row.
+        # A success resets the count of consecutive failures.
         work.declining[1] = fail_unavailable
         assert [await outcome(ONCE, id) for id in range(3)] == ["taken"] * 3
         del work.declining[1]
@@ -259,7 +259,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
         assert [await outcome(ONCE, id) for id in range(4, 8)] == ["taken"] * 4
         assert moves()[0][:3] == (ONCE.name, "closed", "open")
 
-        # While it is open, no call is sent. Another endpoint is not affected.
+        # An open breaker lets no calls through, but doesn't affect other endpoints.
         frames = cluster.count_frames()
         wait = await outcome(ONCE, 8)
         assert isinstance(wait, float)
@@ -270,7 +270,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
         assert await outcome(AGAIN, 9) == (1, 9)
         assert states() == {ONCE.name: "open", AGAIN.name: "closed"}
 
-        # While it is half-open, two of ten concurrent calls are sent. They fail, so it opens again.
+        # A half-open breaker admits two of ten concurrent calls. They fail, so it reopens.
         waits = [moves()[0][3]]
         for turn in range(1, 4):
             await cluster.sleep(waits[-1] + ROUNDING)
@@ -287,7 +287,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             assert results.count("taken") == 2
             assert moves()[-1][:3] == (ONCE.name, "half_open", "open")
             waits.append(moves()[-1][3])
-        # The cooldown of 2 s doubles each time, ± 50 %.
+        # The 2 s cooldown doubles each time, with ±50% jitter.
         for turn, wait in enumerate(waits):
             assert 0.5 <= wait / (2.0 * 2.0**turn) <= 1.5
 
@@ -335,7 +335,7 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
     run_cluster(scenario, 5, seed=6, services=work, middleware=[work.middleware])
 
 
-# Calls while instances join, leave or are missing.
+# Calls while instances are joining, leaving or absent.
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Acceptance tests of splits, zones, failure reports and labels, on simulated clusters."""
+"""Acceptance tests for traffic splits, zones, failure reports and labels on simulated clusters."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ BUY = microos.remote("shop.buy", returns=str)
 
 
 class Shop:
-    """A service whose machines have different versions. `failing` versions raise exceptions.
+    """A service deployed in several versions. The versions in `failing` raise exceptions.
 
     Args:
-        versions: By machine.
+        versions: The version that each machine runs.
     """
 
     def __init__(self, versions: dict[int, str]) -> None:
@@ -51,7 +51,7 @@ class Shop:
 
 
 async def versions_of(cluster: Cluster, caller: int, count: int) -> Counter[str]:
-    """Make calls without a key; return how many each version answered, and how many failed."""
+    """Make calls without a routing key, and count the failures and the responses per version."""
     found: Counter[str] = Counter()
     for _ in range(count):
         try:
@@ -131,7 +131,7 @@ def test_calls_stay_in_their_zone_and_overflow_in_proportion_to_missing_capacity
         assert await versions_of(cluster, 0, 60) == {"a": 60}
         assert await versions_of(cluster, 5, 60) == {"b": 60}
 
-        # Half of the callers are in the zone, but only two of five instances, so a fifth overflows.
+        # The zone has half of the callers but only two of five instances, so a fifth overflows.
         broken[1] = None
         await cluster.wait_until(lambda: health(cluster)["critical"] == 6, 5.0)
         assert 30 <= (await versions_of(cluster, 0, 250))["b"] <= 70
@@ -144,12 +144,12 @@ def test_calls_stay_in_their_zone_and_overflow_in_proportion_to_missing_capacity
     run_cluster(scenario, 6, seed=2, first=0, services=services)
 
 
-# Reports of failing instances.
+# Failure reports.
 
 
 async def calls_at_once(cluster: Cluster, caller: int, count: int, work: Work) -> Counter[int]:
-    """Make calls at the same time; return how many reached each machine."""
-    first = 1_000_000  # `Calls` uses lower ids.
+    """Make concurrent calls, and return how many reached each machine."""
+    first = 1_000_000  # Stay clear of the IDs that `Calls` uses.
     async with trio.open_nursery() as nursery:
         for id in range(first, first + count):
             nursery.start_soon(cluster[caller].call, AGAIN, id)
@@ -202,20 +202,20 @@ def test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it()
     run_cluster(scenario, 8, seed=7, services=work)
 
 
-# Rules.
+# Routing rules.
 
 
 Rules = dict[str, dict[str, float]]
 
 TABLE: tuple[tuple[Rules, dict[str, str], set[int]], ...] = (
-    # Splits, metadata of the calls, machines that are called.
+    # Each row holds the splits, the call metadata and the machines that should be called.
     ({"shop": {"2": 0.0}}, {}, {1, 2}),
     ({"shop": {"2": 1.0}}, {}, {3, 4}),
     ({"shop": {"region=eu": 0.0}}, {}, {2, 4}),
-    # Of several shares of an instance, the lowest one counts.
+    # If several shares match an instance, the lowest wins.
     ({"shop": {"2": 1.0, "region=eu": 0.0}}, {}, {4}),
     ({"shop": {"1": 0.0, "region=eu": 1.0}}, {}, {3}),
-    # Of several splits, the one with most conditions counts, then the first by name.
+    # If several splits match, the most specific wins, and ties are broken by name.
     ({"shop": {"2": 0.0}, "shop@tenant=a": {"2": 1.0}}, {"Tenant": "a"}, {3, 4}),
     ({"shop": {"2": 0.0}, "shop@tenant=a": {"2": 1.0}}, {"tenant": "b"}, {1, 2}),
     ({"shop@a=1": {"2": 1.0}, "shop@b=1": {"1": 1.0}}, {"a": "1", "b": "1"}, {3, 4}),
@@ -224,7 +224,7 @@ TABLE: tuple[tuple[Rules, dict[str, str], set[int]], ...] = (
 
 
 def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
-    """Machines 1 and 2 serve version 1, and 3 and 4 version 2. The odd ones are in region eu."""
+    """Machines 1 and 2 run version 1, and 3 and 4 run version 2. Odd machines are in region eu."""
     metadata: dict[str, str] = {}
 
     def services(machine: int) -> Sequence[Service]:
@@ -243,7 +243,7 @@ def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
         return await proceed(call)
 
     async def machines(cluster: Cluster) -> set[int]:
-        """Return the machines that the calls of all nodes reach."""
+        """Call from every node, and return the machines that were reached."""
         await cluster.sleep(cluster.bounds.G + 1.0)
         found: Counter[str] = Counter()
         for caller in range(5):

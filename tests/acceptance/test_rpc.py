@@ -1,4 +1,4 @@
-"""Acceptance tests of calls between nodes, on simulated clusters."""
+"""Acceptance tests for RPC on simulated clusters."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 TICK = 0.01
-"""Deadlines of calls are rounded up to a multiple of this [s]."""
+"""Call deadlines are rounded up to a multiple of this many seconds."""
 
 ROUND_TRIP_MAX = 0.05
-"""Upper bound of a round trip, for the fixed seeds of these tests [s]."""
+"""An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
 
 
-# Bodies.
+# Request and response bodies.
 
 BACK = microos.remote("mirror.back", returns=tuple[str, bytes], idempotent=True)
 SWALLOW = microos.remote("mirror.swallow", returns=int, idempotent=True)
@@ -86,13 +86,13 @@ def mirror(number: int) -> tuple[Service, ...]:
 
 
 EDGE = limits.RPC_CHUNK - 8
-"""From about this size on, arguments and results need a second frame [bytes]."""
+"""Roughly the size, in bytes, at which arguments and results spill into a second frame."""
 
 SIZES = (0, 1, *range(EDGE, EDGE + 12), 2 * limits.RPC_CHUNK, limits.MIB)
 
 
 async def start_with_chained_seeds(cluster: Cluster) -> None:
-    """Start three nodes. The only seed of each node is the node before it."""
+    """Start three nodes, each with the previous node as its only seed."""
     for number in range(3):
         before = () if number == 0 else (f"{cluster.machines[number - 1].ip}:{PORT}",)
         cluster.start(number, seeds=before)
@@ -199,7 +199,7 @@ HOPS: list[tuple[str, float, float, float]] = []
 
 
 def hops(number: int) -> tuple[Service, ...]:
-    """Return one of three services. Each takes 200 ms and then calls the next."""
+    """Return one link in a chain of three services. Each takes 200 ms and then calls the next."""
     if not 1 <= number <= 3:
         return ()
     service = Service(f"hop{number}")
@@ -238,7 +238,7 @@ def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
         cause = root_cause(raised.value)
         assert (type(cause), cause.reason) == (UncertainError, "deadline")
         assert cluster.now <= begun + 0.5 + TICK
-        await cluster.sleep(5.0)  # No handler continues, and no call is retried.
+        await cluster.sleep(5.0)  # Long enough for any stray handler or retry to show up.
         left = {name: left for name, left, _, _ in HOPS}
         assert sorted(left) == ["hop1", "hop2", "hop3"]
         assert len(HOPS) == 3
@@ -342,7 +342,7 @@ def test_each_attempt_uses_another_instance_after_a_growing_random_pause() -> No
             runs = work.runs_of(id)
             assert sorted(run.machine for run in runs) == [1, 2, 3]
             assert [run.call.attempt for run in runs] == [1, 2, 3]
-            # The first retry is sent at once, the second after a random pause.
+            # The first retry is immediate, and the second follows a jittered backoff.
             assert runs[1].begun - runs[0].ended <= ROUND_TRIP_MAX
             pauses.append(runs[2].begun - runs[1].ended)
 
@@ -412,13 +412,13 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
             assert len(work.runs_of(id)) == 1
         for id in (0, 1):
             assert answers[id] == (2, id)
-        # A call to a machine that vanished ends with its connection, not with gossip's verdict.
+        # A call to a vanished machine fails with its connection, not with gossip's verdict.
         assert cluster.now <= crashed + (IDLE_BEFORE_PROBE + PROBE_WAIT if silent else 0.0) + 1.0
 
     run_cluster(scenario, 3, seed=11, services=work)
 
 
-# Cancellation and the end of a node.
+# Cancellation and shutdown.
 
 
 def test_cancelled_call_cancels_its_handler_within_a_round_trip() -> None:
@@ -469,7 +469,7 @@ def test_stopping_node_finishes_its_calls_and_declines_new_ones() -> None:
 
 
 class OddError(Exception):
-    """An exception class of the application."""
+    """An application-defined exception."""
 
 
 async def odd(id: int) -> None:
@@ -662,7 +662,7 @@ def test_half_open_connection_is_detected(both: bool) -> None:
     run_cluster(scenario, 3, seed=21)
 
 
-# Metadata, JSON and the service of every node.
+# Metadata, JSON and the built-in node service.
 
 
 def test_calls_may_be_json() -> None:

@@ -1,4 +1,4 @@
-"""Acceptance tests of rules about data, on simulated clusters."""
+"""Acceptance tests for data access policies on simulated clusters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SETTINGS = Settings.local(secret="A" * 43 + "=")
 
 
 def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]], seed: int) -> None:
-    """Run a scenario with a node of the service `orders` and one of `billing`."""
+    """Run a scenario with one `orders` node and one `billing` node."""
 
     async def main(cluster: Cluster) -> None:
         await cluster.ready()
@@ -68,7 +68,7 @@ def test_running_watches_and_subscriptions_end_when_a_rule_forbids_them() -> Non
                 await orders.auth.policy.set_mode("enforce")
                 await orders.auth.policy.allow(
                     "*.read/other", scope=""
-                )  # Then the rest needs a rule.
+                )  # From here on, other access requires an explicit rule.
                 changed = cluster.now
             assert len(ended) == 5
             assert max(ended) - changed < 1.0
@@ -196,7 +196,7 @@ def test_a_command_does_not_get_the_rights_of_the_service_that_runs_it() -> None
             with pytest.raises(UnauthorizedError) as caught:
                 await call(endpoint)
             assert caught.value.reason == "unauthenticated"
-        # The handler works for its own service, also if the command runs on the same node.
+        # The handler acts as its own service, even if the command runs on the same node.
         assert await call("billing.read") == b"null"
 
     run_cluster(scenario, 2, seed=9, settings=SETTINGS, services=services)

@@ -1,4 +1,4 @@
-"""Acceptance tests of cluster labels, keys, encryption and replay protection."""
+"""Acceptance tests for cluster labels, keys, encryption and replay protection."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def sealed(*secrets: str) -> Settings:
     return Settings.local(secret=",".join(secrets or (A,)))
 
 
-# Two clusters with crossed seeds.
+# Two clusters that list each other's nodes as seeds.
 
 
 def is_separate(cluster: Cluster, numbers: Sequence[int]) -> bool:
-    """Return whether these nodes form one cluster that knows no other node."""
+    """Return whether these nodes form a single cluster that contains no other nodes."""
     nodes = [cluster[number] for number in numbers]
     ids = sorted(node.id for node in nodes)
     known = {node.statistics().cluster for node in nodes}
@@ -80,7 +80,7 @@ def test_clusters_with_different_labels_or_keys_never_merge(
             lambda: settled(cluster, first) and settled(cluster, second), 60.0, "two clusters"
         )
         sides = {"ours": first, "theirs": second}
-        # Each cluster has its own lock of this name.
+        # The same lock name refers to a different lock in each cluster.
         async with (
             cluster[0].sync.lock("ledger", ttl=30.0, wait=5.0),
             cluster[3].sync.lock("ledger", ttl=30.0, wait=5.0),
@@ -102,7 +102,7 @@ def test_clusters_with_different_labels_or_keys_never_merge(
                     assert await node.kv.bucket("carts", str).get("ann") == side
                     for id in range(10):  # Both clusters serve `work`.
                         assert (await node.call(AGAIN, id))[0] in numbers
-                # The lock of the other cluster does not release this one.
+                # Releasing the other cluster's lock doesn't release this one.
                 assert cluster[numbers[2]].sync.owner("ledger") is not None
 
         assert is_separate(cluster, first)
@@ -128,7 +128,7 @@ REFUSED = "wrong_cluster plain encrypted unauthenticated unknown_key forged"
 
 
 def refusals(cluster: Cluster, number: int) -> int:
-    """Return the number of packets and connections that a node has refused."""
+    """Return the number of packets and connections that a node has rejected."""
     counters = cluster[number].statistics().counters
     return sum(
         counters.get(f"{way}.{what}", 0)
@@ -165,7 +165,7 @@ def test_encrypted_traffic_reveals_no_names(secret: str | None) -> None:
     run_cluster(scenario, 3, seed=8, settings=Settings.local(secret=secret, cluster="shop-label"))
 
     shown = [word for word in words if any(word in packet.data for packet in everything)]
-    # Without encryption all words are visible, which shows that the test can find them.
+    # The unencrypted run is the control: it proves that the search can find these words.
     assert shown == ([] if secret else words)
     assert {packet.kind for packet in everything} == {"datagram", "segment"}
 
@@ -241,7 +241,7 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
         await cluster.sleep(20.0)
         old = [p.data for p in captured if p.receiver == "n0" and p.kind == "datagram"]
         heads = {data[9:25]: None for data in old}
-        await cluster.sleep(30.0)  # Recent packets may still be under way.
+        await cluster.sleep(30.0)  # Recent packets may still be in flight.
         cluster.crash(0)
         cluster.restart(0)
         await cluster.machines[0].opened.wait()

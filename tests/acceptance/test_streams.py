@@ -1,4 +1,4 @@
-"""Acceptance tests of streams between nodes, on simulated clusters."""
+"""Acceptance tests for streaming RPC on simulated clusters."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 ROUND_TRIP_MAX = 0.05
-"""Upper bound of a round trip, for the fixed seeds of these tests [s]."""
+"""An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,9 @@ class Line:
 
 
 class Feed:
-    """A service with streams in all directions. It records what its handlers do."""
+    """A service with client, server and bidirectional streams that records its handlers'
+    activity.
+    """
 
     def __init__(self) -> None:
         self.yielded = 0

@@ -1,4 +1,4 @@
-"""Acceptance tests of locks and of the Raft group behind them, on simulated clusters."""
+"""Acceptance tests for distributed locks and the underlying Raft group on simulated clusters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 class Resource:
-    """A protected resource that checks fencing tokens and detects two simultaneous owners."""
+    """A lock-protected resource that checks fencing tokens and mutual exclusion."""
 
     def __init__(self) -> None:
         self.highest = 0
@@ -142,7 +142,7 @@ def test_partitioned_lock_owner_is_cancelled_before_another_node_acquires(seed: 
                 assert lost
                 assert lost[0] < cluster.now
                 cluster.heal()
-                # The late release of the old owner does not free this lock.
+                # The previous owner's late release doesn't free the lock.
                 await cluster.sleep(3.0)
                 lease.check()
 
@@ -219,7 +219,7 @@ def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majorit
             pass
 
         cluster.crash(2)
-        # Until the leader notices the loss of its quorum, writes end with an uncertain error.
+        # Writes raise UncertainError until the leader notices that it has lost its quorum.
         await cluster.sleep(2 * cluster.bounds.E)
         begun = cluster.now
         with pytest.raises(NoQuorumError):
@@ -253,8 +253,8 @@ def test_dead_voter_is_replaced_so_that_another_may_fail() -> None:
         rest = [n for n in range(4) if n != first]
 
         def replaced() -> bool:
-            # All nodes must know the new configuration. A node in the joint configuration still
-            # needs a majority of the old voters.
+            # Wait for the new configuration to reach every node, because a node that is still in
+            # the joint configuration needs a majority of the old voters.
             known = [voters(cluster, n) for n in rest]
             return all(len(now) == 3 and f"n{first}" not in now for now in known)
 

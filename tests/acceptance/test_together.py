@@ -1,4 +1,4 @@
-"""Acceptance tests that use all features together, on simulated clusters."""
+"""Acceptance tests that combine all features on simulated clusters."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 ALL_NODES = (0, 1, 2, 3, 4)
 
 
-# Every node can fail.
+# No single point of failure.
 
 KEY = "the key"
 
 
 def key_owner(cluster: Cluster) -> int:
-    """Return the machine that is the first owner of `KEY`."""
+    """Return the machine that holds the primary replica of `KEY`."""
     ring, _ = cluster[cluster.leader()]._kernel.ring.current()
     owner = ring.current(slot_of(seed_of("smoke"), KEY.encode()))[0]
     return next(m.number for m in cluster.machines if cluster[m.number].id == owner.node_id)
@@ -50,13 +50,13 @@ VICTIMS: dict[str, Callable[[Cluster], int]] = {
 
 
 async def smoke(cluster: Cluster, machines: list[int], phase: str) -> None:
-    """Use every feature on each of these machines, without retries.
+    """Exercise every feature on each of these machines, without retries.
 
     Args:
-        phase: Makes the written values unique.
+        phase: A label that makes the written values unique.
 
     Raises:
-        AssertionError, MicroosError: An operation has failed.
+        AssertionError, MicroosError: If an operation fails.
     """
     nodes = [cluster[machine] for machine in machines]
     for machine, node in zip(machines, nodes, strict=True):
@@ -92,7 +92,7 @@ async def smoke(cluster: Cluster, machines: list[int], phase: str) -> None:
 
 
 async def use_all_packages(cluster: Cluster, machines: list[int], database: str) -> None:
-    """Use each package on each of these machines."""
+    """Exercise every package on each of these machines."""
     await serve(cluster, machines[0], database)
     uses = [Uses(cluster, machine, machines, [database]) for machine in machines]
     async with trio.open_nursery() as nursery:
@@ -120,7 +120,7 @@ def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
             cluster.crash(victim, silent=silent)
             others = [number for number in ALL_NODES if number != victim]
             await smoke(cluster, others, role)
-            if silent:  # Once is enough, because this takes long.
+            if silent:  # This is slow, so only run it in one variant.
                 await use_all_packages(cluster, others, f"without-{role.replace(' ', '-')}")
             cluster.restart(victim)
             await cluster.machines[victim].opened.wait()
@@ -134,11 +134,11 @@ def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
 
 
 BACKGROUND = ("bootstrap.", "gossip.", "links.", "consensus.unwritten_bytes", "consensus.inbox")
-"""Name prefixes of queues that no caller waits for, or that are rarely empty."""
+"""Name prefixes of background queues, which no caller waits on or which are rarely empty."""
 
 
 def busy_queues(cluster: Cluster) -> dict[str, int]:
-    """Return all queues that hold the operations of a caller, with their sizes."""
+    """Return the size of every queue that still holds a caller's operations."""
     return {
         f"{node.name} {queue.name}": queue.size
         for node in cluster.nodes
@@ -245,7 +245,7 @@ def test_operations_cancelled_at_random_times_leave_nothing_behind(seed: int) ->
 
         await storm(cluster, 50 * len(OPERATIONS), 1000)
 
-        # The nodes make calls themselves, so the queues may be filled for short times.
+        # Nodes make internal calls, so a queue may be non-empty for a moment.
         await cluster.wait_until(
             lambda: not busy_queues(cluster) and running_tasks() <= baseline, 30.0
         )
@@ -282,7 +282,7 @@ class CancelAtStep(trio.abc.Instrument):
 @pytest.mark.slow
 @pytest.mark.prop
 def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
-    """Repeat each operation, cancelled at its first checkpoint, at its second, and so on."""
+    """Run each operation repeatedly, cancelling it at each successive checkpoint."""
     work = Work(0, 1, 2)
 
     async def cancel_everywhere(
@@ -302,7 +302,7 @@ def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
                     trio.lowlevel.remove_instrument(instrument)
             was_reached = instrument.left <= 0
             cancelled += scope.cancelled_caught and was_reached
-            # Updates of several callers are made together, so a cancelled one may still run.
+            # Updates from several callers are batched, so a cancelled one may still be running.
             await cluster.wait_until(lambda: node.kv._driver.core.in_flight == 0, 5.0)
             assert {i.in_flight for i in node.router.statistics().instances} <= {0}
             node._kernel.calls.check()
@@ -413,7 +413,7 @@ def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None)
     run_cluster(scenario, 3, seed=5, settings=settings, services=work, middleware=[tell])
 
     shown = [word for word in words if any(word in packet.data for packet in everything)]
-    # Without encryption all words are visible, which shows that the test can find them.
+    # The unencrypted run is the control: it proves that the search can find these words.
     assert shown == ([] if secret else words)
 
 
@@ -454,14 +454,14 @@ def test_key_rotation_under_load_fails_no_call() -> None:
 
 
 class Writes:
-    """Writes to the store and to config at a constant rate and records the results."""
+    """Writes to the KV store and to config at a constant rate, and records the results."""
 
     def __init__(self) -> None:
         self.items: dict[str, int] = {}
         self.version = 0
         """The latest version of the config document `count`."""
         self.errors: list[tuple[float, int, str, MicroosError]] = []
-        """Failed writes: world time, machine, feature, exception."""
+        """The (simulation time, machine, feature, exception) of each failed write."""
 
     async def make(
         self, cluster: Cluster, available: AvailableNodes, *, rate: float, until: trio.Event
@@ -485,7 +485,7 @@ class Writes:
 
 
 class AvailableNodes:
-    """Selects the machines that run and are not restarting."""
+    """Selects the machines that are up and not being restarted."""
 
     def __init__(self) -> None:
         self.leaving: set[int] = set()

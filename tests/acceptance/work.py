@@ -1,10 +1,9 @@
-"""A test service that records its handler runs. Its behavior can be set per machine.
+"""A test service that records its handler invocations and can misbehave on chosen machines.
 
 work = Work(1, 2, 3)                           served by machines 1, 2 and 3
 work.behavior[1] = hang                        handlers on machine 1 never return
 work.declining[2] = fail_unavailable           middleware on machine 2 raises UnavailableError
 run_cluster(scenario, services=work, middleware=[work.middleware])
-
 machine, id = await cluster[0].call(ONCE, id)
 """
 
@@ -26,35 +25,35 @@ from tests.sim.scenario import Cluster
 
 ONCE = microos.remote("work.once", returns=tuple[int, int])
 AGAIN = microos.remote("work.again", returns=tuple[int, int], idempotent=True)
-"""Both return (machine, id)."""
+"""Both endpoints return (machine, id)."""
 
 Behavior = dict[int, Callable[[int], Awaitable[None]]]
 
 
 class Run(msgspec.Struct, eq=False):
-    """One run of a handler, or one attempt that middleware declined."""
+    """One handler invocation, or one attempt that the middleware declined."""
 
     machine: int
     id: int
     call: Call
     begun: float
-    """World time [s]."""
+    """The start of the invocation, in seconds of simulation time."""
     ended: float = inf
 
 
 class Work:
-    """The service, to be passed as `services=` of a cluster.
+    """The `work` service. Pass it to a cluster as `services=`.
 
     Args:
-        machines: Numbers of the machines that serve it.
+        machines: The numbers of the machines that serve it.
     """
 
     def __init__(self, *machines: int) -> None:
         self.machines = machines
         self.behavior: Behavior = {}
-        """By machine: awaited by every handler before it returns."""
+        """Per-machine hooks that every handler awaits before returning."""
         self.declining: Behavior = {}
-        """By machine: awaited by `middleware` before the handler starts, and expected to raise."""
+        """Per-machine hooks that `middleware` awaits before the handler. They should raise."""
         self.runs: list[Run] = []
 
         @microos.middleware("handler")
@@ -92,7 +91,7 @@ class Work:
         return machine, id
 
     def runs_of(self, *ids: int) -> list[Run]:
-        """Return the runs with these ids, in order of their start."""
+        """Return the invocations with these IDs, in the order in which they started."""
         return [run for run in self.runs if run.id in ids]
 
     async def wait_until_known(self, cluster: Cluster) -> None:
@@ -139,11 +138,11 @@ class Calls:
 
     def __init__(self) -> None:
         self.took: list[float] = []
-        """Durations of the successful calls [s]."""
+        """The latency of each successful call, in seconds."""
         self.begun: list[float] = []
-        """Start times of the successful calls, in world time [s]."""
+        """The start of each successful call, in seconds of simulation time."""
         self.errors: list[tuple[float, int, MicroosError]] = []
-        """Failed calls: start in world time, machine of the caller, exception."""
+        """The (start time, calling machine, exception) of each failed call."""
 
     async def make(
         self,
@@ -154,12 +153,12 @@ class Calls:
         until: trio.Event,
         timeout: float = 5.0,
     ) -> None:
-        """Call `work.again` from several machines in turn until an event is set.
+        """Call `work.again` from several machines in round-robin order until an event is set.
 
         Args:
-            callers: Return the machines that may call now. Called before each call.
-            rate: Calls started per second, without waiting for earlier ones.
-            until: Ends the calls.
+            callers: Invoked before each call to get the machines that may make it.
+            rate: Calls per second. The load is open-loop: calls don't wait for earlier ones.
+            until: Set this event to stop calling.
         """
         number = 0
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""An error tells the caller the truth about its own request."""
+"""An error accurately describes what happened to the caller's own request."""
 
 import threading
 from collections import Counter

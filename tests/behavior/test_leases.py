@@ -1,4 +1,4 @@
-"""Leases and real threads and event loops. `tests/sync/test_lease_lifetime.py` has the timing."""
+"""Leases with real threads and event loops. `tests/sync/test_lease_lifetime.py` covers timing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metrics of the application and of its nodes, aggregated across the cluster."""
+"""Application and node metrics, aggregated across the cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Health checks and the state of nodes."""
+"""Health checks and node status."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The choice of an instance: policies, selection, traffic splits and rate limits."""
+"""Load balancing policies, instance selection, traffic splits and rate limits."""
 
 from __future__ import annotations
 

@@ -63,10 +63,10 @@ PRINTED = {
         "warning card has expired",
     ],
 }
-"""Parts of what each example prints. The last one changes how the process logs."""
+"""Excerpts of each example's output. The last example changes the process's logging setup."""
 
 PROCESSES = 3
-"""They mostly wait."""
+"""How many example processes run concurrently. They spend most of their time waiting."""
 
 RUN_ALL = """
 import runpy, sys
@@ -79,7 +79,7 @@ for name in names:
 
 
 def test_each_example_prints_the_expected_lines_and_ends() -> None:
-    """Run several in each process, because importing takes longer than most of them."""
+    """Run several examples per process, because most take less time than importing microos."""
     plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
     running = [
         subprocess.Popen(
@@ -134,7 +134,7 @@ def test_repeated_order_in_a_shop_of_two_processes_is_sold_once() -> None:
 
                 eventually(lambda: call("stock.fill", "book", 5, 1200) == 5, "stock.fill succeeds")
                 order = {"id": "o-1", "item": "book", "count": 2, "card": "4711"}
-                # A service is registered shortly before its node owns a part of the store.
+                # A service is registered shortly before its node takes ownership of any slots.
                 placed = [
                     eventually(lambda: call("orders.place", order), "orders.place succeeds")
                     for _ in range(2)
@@ -187,7 +187,9 @@ def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) 
             return [trace["id"] for trace in found]
 
         def logged(trace: str, count: int) -> list[tuple[str, str]]:
-            """Return the lines once there are `count`. New ones appear after a moment."""
+            """Return the log lines once there are `count` of them, since they arrive with a
+            delay.
+            """
 
             def lines() -> list[tuple[str, str]]:
                 found = node.ask("logs", trace=trace)["lines"]
@@ -253,7 +255,7 @@ def test_three_processes_chat() -> None:
             heard: list[str] = []
 
             def all_heard() -> bool:
-                """Say something, until both others have heard it."""
+                """Send a line, and return whether both other processes have received one."""
                 assert ann.stdin is not None
                 ann.stdin.write("good morning\n")
                 ann.stdin.flush()
@@ -271,6 +273,6 @@ def test_three_processes_chat() -> None:
 
 
 def address_of(process: subprocess.Popen[str]) -> str:
-    """Return the address that a shop prints at its start."""
+    """Return the address that a shop prints on startup."""
     assert process.stdout is not None
     return process.stdout.readline().split()[-1]

@@ -1,4 +1,4 @@
-"""Fixtures with clusters of real processes. The report of a failed test includes their logs."""
+"""Fixtures for clusters of real processes, whose logs are attached to failure reports."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process
 
 @pytest.fixture
 def cluster(shared_cluster: Processes) -> Processes:
-    """The shared cluster. Nodes that an earlier test has killed are restarted."""
+    """The shared cluster, after restarting any nodes that an earlier test killed."""
     for node in shared_cluster.all:
         if not node.is_running:
             node.start()
@@ -37,7 +37,7 @@ def cluster(shared_cluster: Processes) -> Processes:
 
 @pytest.fixture(scope="module")
 def single_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
-    """A cluster of one node, shared by the tests of a module."""
+    """A single-node cluster, shared by the tests of a module."""
     with Processes(tmp_path_factory.mktemp("single_node")) as nodes:
         yield nodes.form(1)[0]
 
@@ -46,7 +46,7 @@ def single_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the logs of the nodes to the report of a failed test."""
+    """Attach the nodes' logs to the report of a failed test."""
     report = yield
     if report.failed:
         for value in getattr(item, "funcargs", {}).values():

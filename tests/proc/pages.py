@@ -1,13 +1,13 @@
-"""Runs the code of documents, one after the other, in the order of the text.
+"""Runs the code blocks in documentation pages, from top to bottom.
 
     python -m tests.proc.pages docs/packages/kv.md docs/packages/sync.md
 
-A block with `asyncio.run` is a program. Other Python blocks run as in `python -m asyncio`, in one
-namespace per document. Their `node` has all services that the document has declared so far. It
-answers the commands of the document. A block of the language `text` is the expected output of the
-block before it, where `...` stands for anything.
+A block that calls `asyncio.run` is a standalone script. Other Python blocks run as they would in
+`python -m asyncio`, with one namespace per page. In that namespace, `node` serves every service
+that the page has declared so far, and the page's shell commands connect to it. A `text` block is
+the expected output of the preceding block, with `...` as a wildcard.
 
-All documents share this process, because starting one for each would take longer than the code.
+All pages share this process, because starting one per page would take longer than the code itself.
 """
 
 from __future__ import annotations
@@ -39,19 +39,20 @@ from tests.proc.processes import TIMEOUT, eventually, free_port
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(
     r'(?:(?:export )?(?P<variable>\w+)="\$\()?'
-    r"microos (?!lock |leader )(?P<arguments>.*?)"  # these two need a process of their own
+    r"microos (?!lock |leader )(?P<arguments>.*?)"  # These two need their own process.
     r'(?:\)")?\s*(?:#.*)?'
 )
-"""A command whose output may become an environment variable."""
+"""A `microos` command, whose output may be assigned to an environment variable."""
 
 TIME = re.compile(r"\d\d:\d\d:\d\d\.\d+")
 LOG = Path("log")
-"""Standard error of this process."""
+"""The file that this process's stderr is redirected to."""
 
 SETTINGS = {
     "MICROOS_BIND": "127.0.0.1:0",
     "MICROOS_TIMEOUT": str(TIMEOUT),
-    "MICROOS_RING__BATCH_WINDOW": "0.01",  # Most documents use one node, which waits for no other.
+    # Most pages use a single node, so there is nothing to batch.
+    "MICROOS_RING__BATCH_WINDOW": "0.01",
 }
 
 HTTP_PORT = "7980"
@@ -59,7 +60,7 @@ PASSWORD = "correct horse\n"
 
 
 class Page:
-    """The code of one document, in a process without other nodes."""
+    """Runs the code of one page. No other node may be open in the process."""
 
     def __init__(self, text: str, loop: asyncio.Runner, stack: ExitStack) -> None:
         self._blocks = [*BLOCK.findall(text), ("", "")]
@@ -75,7 +76,7 @@ class Page:
         """Run all blocks.
 
         Raises:
-            AssertionError: A block has printed something else.
+            AssertionError: If a block's output doesn't match the page.
         """
         for (language, code), (following, expected) in pairwise(self._blocks):
             output, logged = StringIO(), LOG.stat().st_size
@@ -87,7 +88,7 @@ class Page:
                         self._run_command(line)
             if following == "text":
                 is_printed = partial(matches, expected, output, logged)
-                # The log is written by a thread.
+                # Poll, because a background thread writes the log.
                 eventually(is_printed, f"{code}prints\n{expected}and not\n{output.getvalue()}")
 
     def _run_python(self, code: str) -> None:
@@ -108,7 +109,7 @@ class Page:
             self._loop.run(asyncio.wait_for(run(), TIMEOUT))
 
     def _open_node(self) -> None:
-        """Open a node with the declared services, unless it is open."""
+        """Open a node with the declared services, unless one is already open."""
         services = [each for each in self._names.values() if isinstance(each, microos.Service)]
         if "node" in self._names and services == self._services:
             return
@@ -121,7 +122,7 @@ class Page:
         os.environ["MICROOS_NODE"] = node.address
 
     def _run_command(self, line: str) -> None:
-        """Run a line of a shell; repeat it while what it asks is not ready."""
+        """Run a shell command, retrying while the cluster isn't ready for it."""
         if line.startswith("pip "):
             return
         verb = COMMAND.fullmatch(line)
@@ -144,10 +145,10 @@ class Page:
             sys.stdout.write(ended.stdout)
 
     def _invoke(self, variable: str | None, arguments: str) -> BaseException | None:
-        """Run a command of `microos` in this process; return its error."""
+        """Run a `microos` command in this process, and return its error, if any."""
 
         async def invoke() -> BaseException | None:
-            # The handlers of the node need the event loop.
+            # Keep the event loop running for the node's handlers.
             ended = await asyncio.to_thread(
                 CliRunner().invoke, cli, shlex.split(arguments), input=2 * PASSWORD
             )
@@ -160,11 +161,11 @@ class Page:
 
 
 def matches(expected: str, output: StringIO, logged: int) -> bool:
-    """Return whether the output is as expected, or the log after a position [B] contains that."""
+    """Return whether `expected` matches the output or appears in the log after byte `logged`."""
     texts = (expected, output.getvalue(), LOG.read_bytes()[logged:].decode())
     wanted, printed, log = (TIME.sub("TIME", text) for text in texts)
     check = partial(OutputChecker().check_output, optionflags=ELLIPSIS)
-    # A node logs lines of its own if the machine is busy.
+    # On a busy machine, the node may log additional lines.
     return check(wanted, printed) or check(f"...{wanted}...", log)
 
 

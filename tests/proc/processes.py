@@ -1,4 +1,4 @@
-"""Real `microos-node` processes for the tests, in a cluster with its own label."""
+"""Helpers for running real `microos-node` processes in a cluster with its own label."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class Processes(daemons.Processes):
 
 
 def persistently(attempt: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
-    """Repeat `attempt()` until it raises no `MicroosError`, and return its value."""
+    """Retry `attempt()` until it stops raising `MicroosError`, and return its result."""
     return eventually(lambda: (attempt(),), what, timeout=timeout)[0]
 
 
 def run_node(
     *arguments: str, environment: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run a `microos-node` that ends by itself."""
+    """Run a `microos-node` that is expected to exit on its own."""
     return subprocess.run(
         [EXECUTABLE, *arguments],
         env={**os.environ, **(environment or {})},
@@ -44,10 +44,10 @@ def run_node(
 
 
 def set_version(node: Process, path: str, value: object, version: int, *, timeout: float) -> bool:
-    """Set `value` as the given version of the document at `path`; return whether it is set.
+    """Write `value` as the given version of the document at `path`, and return whether it stuck.
 
-    Repeating the call is safe. If an earlier attempt with an uncertain result has succeeded, the
-    version is taken, and the stored value equals `value`.
+    This is idempotent: if an earlier attempt with an uncertain outcome succeeded, the version
+    already exists and its stored value equals `value`.
     """
     try:
         return node.set(path, value, if_version=version - 1, timeout=timeout) == version

@@ -1,9 +1,9 @@
-"""A node that runs store operations read from standard input.
+"""A node that reads KV store operations from stdin and runs them.
 
     python store_node.py NAME BIND SEEDS [client]
 
-Each input line is a JSON array that begins with the verb. Each gets one line as answer. At the end
-of the input the node leaves the cluster.
+Each input line is a JSON array whose first element names the operation, and gets a one-line
+response. The node leaves the cluster at EOF.
 """
 
 from __future__ import annotations

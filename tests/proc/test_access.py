@@ -1,4 +1,4 @@
-"""Accounts, tokens and rules on a real node: the scopes of all verbs, and the commands."""
+"""Access control on a real node: the scope of each admin operation, and the related commands."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def node(tmp_path: Path) -> Iterator[Process]:
 def microos(
     node: Process, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Microos:
-    """Run `microos` in this process; return what it prints, after the exit code if that is not 0.
+    """Run `microos` in this process and return its output, prefixed with any non-zero exit code.
 
     Args:
-        text: Standard input.
-        token: MICROOS_TOKEN.
+        text: The text to send to stdin.
+        token: The value of `MICROOS_TOKEN`.
     """
 
     def ask(line: str, text: str = "", token: str = "", secret: str = "") -> str:
@@ -59,7 +59,7 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
     def is_refused(verb: str, token: str) -> bool:
         with ControlClient(node.address, cluster=CLUSTER, timeout=5.0, token=token) as client:
             with pytest.raises(RejectedError) as caught:
-                next(client.stream(verb, unknown=1))  # No verb takes this argument.
+                next(client.stream(verb, unknown=1))  # No operation accepts this argument.
             return isinstance(caught.value, UnauthorizedError)
 
     scopes = [
@@ -87,7 +87,7 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
         assert is_refused(verb, tokens["admin:read"]) == ("admin:read" not in allowed), verb
         assert not any(is_refused(verb, tokens[each]) for each in allowed), verb
 
-    # A stream ends with the rights of its account.
+    # A stream is terminated when its account loses access.
     with (
         ControlClient(
             node.address, cluster=CLUSTER, timeout=5.0, token=tokens["config:read"]
@@ -120,7 +120,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
         ("billing", "service"),
     ]
 
-    # Rules, first on trial.
+    # Try the rules out before enforcing them.
     assert "the policy is off" in microos("policy mode enforce")
     microos("policy mode permissive")
     assert microos("policy allow kv.*/carts --scope kv:read") == (
@@ -134,7 +134,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert "kv.write/stock" not in microos("policy denials", token=ann)
     microos("policy mode enforce --yes", token=ann)
 
-    # From now on, commands need a token with their scope.
+    # From now on, each command needs a token with the right scope.
     assert microos("kv get carts ann").startswith("5 microos: microos.kv.get: a token is required")
     assert microos("kv get carts ann", token=billing).startswith("1 microos: key 'ann' not found")
     assert microos("kv get stock book", token=billing).startswith("5 ")
@@ -157,7 +157,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("token revoke --yes", ann, token=ann) == "token revoked"
     assert "revoked" in microos("services", token=ann)
 
-    # The password of the only administrator is lost.
+    # Recover from losing the only administrator's password.
     assert "without the cluster secret" in microos("account recover ann --yes")
     wrong = format_key(bytes(KEY_SIZE))
     assert microos("account recover ann --yes", secret=wrong).startswith("5 ")

@@ -1,4 +1,4 @@
-"""Real machines join with one token each, and are revoked again."""
+"""Real machines join with one token each, and can be revoked."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.xdist_group("proc"
 
 
 def microos(node: Process, *arguments: str) -> str:
-    """Run a command on the machine of a node until it succeeds, and return its output."""
+    """Retry a command on `node`'s machine until it succeeds, and return its output."""
     program = str(Path(sys.executable).parent / "microos")
 
     def run() -> str:
@@ -50,7 +50,7 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_revoked(tmp_pa
         nodes.wait_until_formed()
         persistently(lambda: b.set("limits", 1), "b changes the config")
 
-        # The token is used up, and the machine needs it no more.
+        # The token is spent, and the machine no longer needs it.
         c = nodes.add("c", free_port(), "", *b._arguments[-2:])
         c.start()
         assert c.wait() == 5
@@ -63,7 +63,7 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_revoked(tmp_pa
         persistently(lambda: b.set("limits", 2), "b uses the new key")
 
         def revoke() -> bool:
-            with suppress(ConflictError):  # An earlier try has succeeded.
+            with suppress(ConflictError):  # An earlier attempt succeeded.
                 a.ask("cluster.revoke", member="b")
             return a.states()["b"] == "left"
 

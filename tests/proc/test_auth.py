@@ -1,4 +1,4 @@
-"""Accounts and tokens on real nodes, while their leader is killed."""
+"""Accounts and tokens keep working on real nodes when the leader is killed."""
 
 from __future__ import annotations
 

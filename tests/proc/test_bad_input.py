@@ -1,6 +1,6 @@
 """Bad settings, foreign clients, malformed input and broken disks.
 
-A node that cannot start prints one clear line. A running node must survive all of them.
+A node that can't start must print one clear line, and a running node must survive all of these.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 LABEL = label_hash(CLUSTER)
 
 
-# Errors at start.
+# Startup errors.
 
 
 def test_all_wrong_settings_are_reported_together(tmp_path: Path) -> None:
@@ -164,7 +164,7 @@ def dialled(node: Process) -> Iterator[socket.socket]:
 
 
 def answer_to(node: Process, *sent: bytes) -> bytes:
-    """Send `sent` on a new connection; return the answer up to the end of the connection."""
+    """Send `sent` on a new connection, and return everything received until it closes."""
     with dialled(node) as stream:
         answer = b""
         try:
@@ -173,7 +173,7 @@ def answer_to(node: Process, *sent: bytes) -> bytes:
             while piece := stream.recv(4096):
                 answer += piece
         except ConnectionError:
-            pass  # A reset also ends the connection.
+            pass  # A reset counts as closing.
         return answer
 
 
@@ -261,7 +261,7 @@ def test_damaged_log_is_quarantined_and_the_node_rejoins(nodes: Processes) -> No
 
 
 def flip_a_bit(path: Path, near: bytes) -> None:
-    """Flip a bit of a command in the middle of the written part."""
+    """Flip one bit of a command in the middle of the written data."""
     content = bytearray(path.read_bytes())
     position = content.index(near, len(content.rstrip(b"\0")) // 2)
     content[position] ^= 0x10
@@ -270,7 +270,7 @@ def flip_a_bit(path: Path, near: bytes) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A separate file system of 40 MiB."""
+    """A separate 40 MiB file system."""
     mounted = tmp_path / "disk"
     mounted.mkdir()
     done = subprocess.run(
@@ -328,7 +328,7 @@ def refusal(node: Process) -> MicroosError | None:
 
 
 class FullLog(Process):
-    """A node whose standard output and error are on a full disk."""
+    """A node whose stdout and stderr are redirected to a full disk."""
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
         with open("/dev/full", "wb") as full:

@@ -1,4 +1,4 @@
-"""Calls survive a real process that holds the GIL or is stopped. This module runs in both."""
+"""Calls survive a callee that holds the GIL or is suspended. The callee runs this module too."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Config, locks, discovery and recovery in a cluster of five real nodes.
 
-These tests repeat some acceptance tests of the simulator with real sockets and files.
+These tests repeat some of the simulated acceptance tests with real sockets and files.
 """
 
 from __future__ import annotations
@@ -24,31 +24,33 @@ from tests.proc.processes import Process, Processes, eventually, persistently, s
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 TTL = 2.0
-"""Time to live of locks whose owner is killed: at least `TWO_ELECTIONS` [s]."""
+"""The TTL, in seconds, of locks whose owner gets killed. Must be at least `TWO_ELECTIONS`."""
 
 TWO_ELECTIONS = 0.6
-"""Twice the longest election timeout of the local preset [s]."""
+"""Twice the local preset's maximum election timeout, in seconds."""
 
 
 @contextmanager
 def held(
     node: Process, name: str, *, ttl: float = 15.0, wait: float = 30.0, elect: bool = False
 ) -> Iterator[int]:
-    """Hold a lock or a leadership on `node` while the block runs; yield the fencing token."""
+    """Hold a lock or leadership on `node` for the duration of the block; yield the fencing
+    token.
+    """
     ask: dict[str, Any] = {"name": name, "ttl": ttl, "wait": wait, "elect": elect}
     with node._client() as client, client.stream("lock", **ask) as grants:
         yield int(next(grants)["token"])
 
 
 class Resource:
-    """A resource protected by a lock. It records the tokens of its users and any overlap."""
+    """A lock-protected resource that records fencing tokens and overlapping access."""
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._inside = 0
         self.tokens: list[int] = []
         self.overlaps = 0
-        """Number of users that found another user inside."""
+        """The number of times that mutual exclusion was violated."""
 
     @contextmanager
     def use(self, token: int) -> Iterator[None]:
@@ -169,7 +171,7 @@ def test_waiter_gets_the_lock_of_a_killed_owner(cluster: Processes, *, elect: bo
         took = time.monotonic() - began
 
     assert second > first
-    # The lock stays taken until the lease has expired.
+    # The lock stays held until its lease expires.
     assert took > TTL / 3
 
 
@@ -290,13 +292,13 @@ def test_killed_node_is_seen_dead(cluster: Processes) -> None:
 
 
 def gone(node: Process, other: Process) -> str:
-    """Return `dead` or `left` if `node` sees `other` in that state, otherwise an empty text."""
+    """Return "dead" or "left" if `node` sees `other` in that state, and "" otherwise."""
     state = node.states()[other.name]
     return state if state in ("dead", "left") else ""
 
 
 def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Processes) -> None:
-    """Two of five nodes miss changes, as on the smaller side of a partition."""
+    """Two of five nodes miss changes, as they would on the minority side of a partition."""
     one, other, witness, *_ = cluster.followers()
 
     with one.suspended(), other.suspended():
@@ -340,7 +342,7 @@ def test_committed_config_and_locks_survive_a_crash_of_all_nodes(cluster: Proces
     for node in cluster.all:
         found = node.read("durable")
         assert (found["value"], found["version"]) == ({"yes": True}, version)
-    with held(cluster.all[1], "durable") as after:  # The lease of the killed owner ends.
+    with held(cluster.all[1], "durable") as after:  # The killed owner's lease expires.
         assert after > before
 
 
@@ -356,11 +358,11 @@ def test_lock_is_released_when_its_client_disconnects(cluster: Processes) -> Non
 
 
 def test_leave_command_ends_the_node_and_removes_its_vote(cluster: Processes) -> None:
-    """This is the last test, because the cluster waits 10 s before it has five voters again."""
+    """Keep this test last, because the cluster takes 10 s to get back to five voters."""
     leaver, witness, *_ = cluster.followers()
 
     def leave() -> bool:
-        """Let the node leave. It refuses that while the store lacks copies."""
+        """Ask the node to leave. This is rejected while the store is under-replicated."""
         with leaver._client() as client:
             try:
                 return bool(next(client.stream("leave")) == {"node": leaver.name})

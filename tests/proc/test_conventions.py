@@ -1,4 +1,4 @@
-"""The conventions of the command line that need a real cluster."""
+"""Tests for the CLI conventions that require a real cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the demo `examples/cluster.py`. However it ends, no process may be left running."""
+"""Runs the demo, `examples/cluster.py`, which must never leave processes behind."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 DEMO = Path(__file__).parents[2] / "examples" / "cluster.py"
 
 LONGEST = 240.0
-"""Much longer than the demo takes, so that the test passes on a slow machine [s]."""
+"""A timeout in seconds, generous enough for a slow machine."""
 
 
 PACKAGES = (
@@ -64,13 +64,13 @@ def demo(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def nodes_of(folder: Path) -> list[int]:
-    """Return the ids of the processes that were started with data under `folder`."""
+    """Return the PIDs of the processes whose data directory is under `folder`."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             environment = (process / "environ").read_bytes()
         except OSError:
-            continue  # The process has ended, or belongs to another user.
+            continue  # The process has exited or belongs to another user.
         if b"MICROOS_DATA_DIR=" + os.fsencode(folder) in environment:
             found.append(int(process.name))
     return sorted(found)
@@ -110,7 +110,7 @@ def test_interrupted_demo_leaves_no_process_and_no_file(
 def test_failed_demo_names_the_log_to_read(tmp_path: Path, demo: subprocess.Popen[str]) -> None:
     eventually(lambda: len(nodes_of(tmp_path)) >= 7, "all nodes have started")
 
-    # The last process may be one that a node has started for a moment.
+    # Avoid the last process, which may be a short-lived child of a node.
     os.kill(nodes_of(tmp_path)[0], signal.SIGKILL)
     _, errors = demo.communicate(timeout=LONGEST)
 

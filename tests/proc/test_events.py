@@ -28,7 +28,7 @@ Run = Callable[[str], tuple[int, list[str], str]]
 def event(
     single_node: Process, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Run:
-    """Run a `microos event` command; return its exit code, output lines and errors."""
+    """Run a `microos event` command, and return its exit code, stdout lines and stderr."""
     monkeypatch.setenv("MICROOS_NODE", single_node.address)
     monkeypatch.setenv("MICROOS_CLUSTER", CLUSTER)
 
@@ -75,7 +75,8 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
             event("publish order.placed 6 --id c")
             assert json.loads(tail.stdout.readline())["value"] == 6
             tail.send_signal(signal.SIGINT)
-            assert tail.communicate(timeout=TIMEOUT) == ("", "\n")  # After the ^C of the terminal.
+            # The newline that follows the terminal's ^C.
+            assert tail.communicate(timeout=TIMEOUT) == ("", "\n")
         finally:
             tail.kill()
 

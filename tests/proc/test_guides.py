@@ -1,4 +1,4 @@
-"""Runs the programs and commands of the guides, with real servers."""
+"""Runs the scripts and commands in the guides against real servers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DOCS = ROOT / "docs"
 GUIDES = DOCS / "guides"
 PROGRAMS = Path(sys.executable).parent
 STOP_MAX = 20.0
-"""An idle machine needs less than a second, and gunicorn kills its workers after 30 [s]."""
+"""In seconds. An idle machine needs less than one, and gunicorn kills its workers after 30."""
 
 AIOHTTP = """\
 import microos.aio
@@ -60,23 +60,23 @@ web.run_app(app, host="127.0.0.1", port=8000)
 
 
 def blocks(guide: str, language: str) -> dict[str, str]:
-    """Return the code blocks of a guide by the name in their first line, e.g. `# shop.py`."""
+    """Return a guide's code blocks, keyed by the file name in their first line (`# shop.py`)."""
     text = (GUIDES / guide).read_text(encoding="utf-8")
     found = re.findall(rf"```{language}\n(?:# ([\w.]+)\n)?(.*?)```", text, re.DOTALL)
     return {name or f"unnamed {number}": code for number, (name, code) in enumerate(found)}
 
 
 def commands(guide: str, program: str) -> list[str]:
-    """Return the shell lines of a guide that begin with a program."""
+    """Return the shell commands in a guide that invoke `program`."""
     lines = "\n".join(blocks(guide, "sh").values()).splitlines()
     return [line for line in lines if line.startswith(program)]
 
 
 class Folder:
-    """A folder with the programs of a guide, in which its commands run.
+    """A working directory that contains a guide's files and runs its commands.
 
     Args:
-        node: The address that clients join.
+        node: The seed address for client nodes.
     """
 
     def __init__(self, path: Path, node: str) -> None:
@@ -95,7 +95,7 @@ class Folder:
             (self._path / name).write_text(code.replace("port=8000", f"port={self._port}"))
 
     def start(self, command: str) -> subprocess.Popen[bytes]:
-        """Start a program in the background."""
+        """Start a command in the background."""
         with (self._path / "log").open("ab") as log:
             process = subprocess.Popen(
                 ["bash", "-c", f"exec {command}"],
@@ -110,7 +110,7 @@ class Folder:
         return process
 
     def serve(self, command: str) -> subprocess.Popen[bytes]:
-        """Start a web server of a guide on a free port."""
+        """Start one of the guide's web servers on a free port."""
         option = "--bind 127.0.0.1:" if command.startswith("gunicorn") else "--port "
         return self.start(
             command if command.startswith("python") else f"{command} {option}{self._port}"
@@ -142,7 +142,7 @@ class Folder:
 
 @pytest.fixture(scope="module")
 def observer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blocking.Node]:
-    """A node that keeps the data, and that sees the clients come and go."""
+    """A member that holds the data and observes clients joining and leaving."""
     settings = microos.Settings.local(name="observer", data_dir=tmp_path_factory.mktemp("data"))
     with blocking.open(settings=settings) as node:
         node.wait_ready(TIMEOUT)
@@ -230,7 +230,7 @@ def test_the_first_program_of_the_readme_answers(folder: Folder) -> None:
 
 def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -> None:
     folder.write(blocks("celery.md", "python"))
-    # In place of Redis, the broker is a folder, into which and from which it is written.
+    # Use Celery's file system broker instead of Redis, with one directory for input and output.
     folder.run("mkdir data_in && ln -s data_in data_out")
     worker, task = [
         line.replace("celery -A tasks", "celery -A tasks -b filesystem://").rstrip(" &")
@@ -246,7 +246,7 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
 
     eventually(lambda: shelves.get("book") == 5, f"the task has run: {folder.log}")
     joined = clients(observer).keys() - before.keys()
-    # Celery itself takes 5 s to end with this broker, so do not wait for it.
+    # With this broker, Celery itself takes 5 s to exit, so don't wait for it.
     process.send_signal(signal.SIGTERM)
     left = dict.fromkeys(joined, "LEFT")
     eventually(lambda: clients(observer).items() >= left.items(), f"the node left: {folder.log}")
@@ -272,7 +272,7 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
 
 
 def test_three_machines_form_a_secured_cluster(folder: Folder) -> None:
-    """Every machine is an address of loopback."""
+    """Each machine is represented by its own loopback address."""
     port = free_port()
     found = blocks("../deployment.md", "sh")
     ours = {
@@ -317,18 +317,18 @@ await node.db.serve("shop", "sqlite://")
 await node.db.table("orders", Sale, database="shop").create("o-1", Sale("ann", 5, datetime.now()))
 ```
 """
-"""The services and data that the commands for operators use."""
+"""The services and data that the operator commands refer to."""
 
 ELSEWHERE = re.compile(
-    r"top +#|--follow|event tail|curl -N"  # They run until they are stopped.
+    r"top +#|--follow|event tail|curl -N"  # These run until interrupted.
     r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |shop.py|^MICROOS"
     r"|microos cluster|--bootstrap tokens|--join-token"
 )
-"""Commands that other tests run, with values of their own."""
+"""Commands that other tests cover with their own arguments."""
 
 
 def operation_page() -> str:
-    """Return the commands for operators. `test_operations.py` has those that repair clusters."""
+    """Return the operator commands, except the recovery procedures in `test_operations.py`."""
     text = (DOCS / "operations.md").read_text(encoding="utf-8")
     found = re.findall(r"```sh\n(.*?)```", text.partition("## Services and calls")[2], re.DOTALL)
     lines = "".join(found).replace("\\\n", "").splitlines()

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/operations.md that repair a cluster, on real nodes."""
+"""Runs the recovery procedures in docs/operations.md on real nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 GUIDE = Path(__file__).parents[2] / "docs" / "operations.md"
 PROGRAMS = Path(sys.executable).parent
 UNAVAILABLE = 3
-"""Exit code of commands that are safe to repeat."""
+"""The exit code that marks a failed command as safe to retry."""
 
 
 def commands(heading: str) -> list[str]:
@@ -40,7 +40,7 @@ def commands(heading: str) -> list[str]:
 
 
 def shell(line: str, node: Process) -> str:
-    """Run a command on the machine of a node until it succeeds, and return its output."""
+    """Retry a command on `node`'s machine until it succeeds, and return its output."""
 
     for path, own in (("/var/lib/microos", node.data), ("/backups", node.data.parent)):
         line = line.replace(path, str(own))
@@ -69,7 +69,7 @@ def shell(line: str, node: Process) -> str:
 
 
 def follow(heading: str, node: Process) -> str:
-    """Run the commands of a section on the machine of a node, and return their output."""
+    """Run a section's commands on `node`'s machine, and return their output."""
     output = ""
     for line in commands(heading):
         program, _, verb = line.removesuffix(" microos").partition(" ")
@@ -130,7 +130,7 @@ def test_a_node_of_another_cluster_joins_after_its_data_are_removed(nodes: Proce
 def test_a_cluster_continues_without_its_majority(nodes: Processes) -> None:
     a, b, c = nodes.form(3)
     eventually(lambda: len(a.ring()["members"]) == 3, "all nodes own keys")
-    a.set("orders", 1)  # Then the log of a contains the ring, too.
+    a.set("orders", 1)  # Once this commits, a's log also contains the ring.
     for lost in (b, c):
         lost.kill()
         shutil.rmtree(lost.data)

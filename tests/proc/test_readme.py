@@ -1,4 +1,4 @@
-"""Runs the shell commands of the README and checks their results."""
+"""Runs the README's shell commands and checks their results."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PORTS = ("7946", "7947", "7948")
 
 
 class Shell:
-    """Runs commands of the README, with free ports in place of the ports in the text."""
+    """Runs README commands, substituting free ports for the documented ones."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._folder = folder
@@ -74,7 +74,7 @@ class Shell:
         return ended.stdout
 
     def is_formed(self) -> bool:
-        """Return whether the three nodes have formed a cluster that knows the shop's services."""
+        """Return whether the three nodes have formed a cluster and discovered the shop."""
         try:
             outputs = [self.run(f"microos {what} --json") for what in ("members", "services")]
             self.run("microos config list")

@@ -1,6 +1,6 @@
-"""Calls, the store and config on real nodes during restarts, key rotation and crashes.
+"""RPC, the KV store and config on real nodes during restarts, key rotation and crashes.
 
-These tests repeat some acceptance tests of the simulator with real sockets and files.
+These tests repeat some of the simulated acceptance tests with real sockets and files.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 ROOT = Path(__file__).parents[2]
 
 RATE = 20
-"""Periodic calls of each node per second."""
+"""Background calls per second from each node."""
 
 
 class Worker(Process):
@@ -53,10 +53,10 @@ class Worker(Process):
         )
 
     def do(self, verb: str, *arguments: object) -> Any:
-        """Call a method of the worker and return its result.
+        """Call a method in the worker process and return its result.
 
         Raises:
-            MicroosError: The method raised this error.
+            MicroosError: Re-raised from the worker.
         """
         assert self._process is not None
         assert self._process.stdin is not None
@@ -104,7 +104,7 @@ class Workers(Processes):
 
 @pytest.fixture
 def workers(tmp_path: Path) -> Iterator[Workers]:
-    # The fourth and fifth node get a vote after a third of this time.
+    # The fourth and fifth nodes become voters after a third of this time.
     with Workers(tmp_path, MICROOS_RAFT__DEAD_AFTER="10") as workers:
         yield workers
 
@@ -167,7 +167,7 @@ def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(
     for number in range(2, 20):
         assert a.do("call", number) == ["d", number]
 
-    # A stopped process keeps its link even though it is declared dead. Its successor replaces it.
+    # A suspended process keeps its link after being declared dead, until its successor replaces it.
     workers.ready("d")
     d._signal(signal.SIGSTOP)
     eventually(lambda: a.status()["members_alive"] == 3, "a declares d dead", timeout=2 * TIMEOUT)
@@ -307,7 +307,7 @@ def test_all_features_work_after_any_one_node_is_killed(workers: Workers) -> Non
 
 
 def foreign_sockets(pid: int, ports: set[int]) -> list[str]:
-    """Return all sockets of a process that are not connected to these ports on loopback."""
+    """Return a process's sockets, except those connected to `ports` on loopback."""
     inodes: dict[str, None] = {}
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         kind, _, inode = os.readlink(descriptor).partition("socket:")

@@ -1,4 +1,4 @@
-"""How real processes end when their handover can't finish, in every front end."""
+"""How real processes exit when their handover can't finish, in every front end."""
 
 from __future__ import annotations
 

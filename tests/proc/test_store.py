@@ -1,4 +1,4 @@
-"""The store on real nodes while nodes join, leave and are killed."""
+"""The KV store on real nodes while nodes join, leave and get killed."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class StoreNode:
         assert self._read() == {"ready": self.name}
 
     def send(self, *request: object) -> None:
-        """Send a request; `answer` returns its result."""
+        """Send a request without waiting for its response."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(request) + "\n")
         self._process.stdin.flush()
@@ -65,7 +65,7 @@ class StoreNode:
         self._end()
 
     def leave(self) -> None:
-        """Let the node leave the cluster, and wait for the end of its process."""
+        """Make the node leave the cluster, and wait for its process to exit."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         assert self._process.wait(2 * TIMEOUT) == 0

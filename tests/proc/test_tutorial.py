@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md: writes its programs, runs its commands, compares what they print."""
+"""Follows docs/tutorial.md: writes its files, runs its commands and checks their output."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 TUTORIAL = Path(__file__).parents[2] / "docs" / "tutorial.md"
 PORTS = ("7946", "7947", "7948", "7980", "8000")
 LONGEST = 4 * TIMEOUT
-"""For a line, on a busy machine [s]."""
+"""The timeout for one command on a busy machine, in seconds."""
 
 PAUSE = 0.2
-"""Between two attempts [s]."""
+"""The delay between attempts, in seconds."""
 
 RESULT = re.compile(r"(.*\S)\s+# ([{\d].*)")
-"""A command, and its output as a comment."""
+"""A command with its expected output in a trailing comment."""
 
 
 class Shell:
-    """A shell that runs one line after the other. Its programs log to the file `log`."""
+    """A shell that runs one command at a time. Its child processes log to the file `log`."""
 
     def __init__(self, folder: Path, environment: dict[str, str]) -> None:
         self._folder, self._environment = folder, environment
@@ -57,8 +57,8 @@ class Shell:
         self._process.stdin.flush()
 
     def run(self, line: str) -> tuple[int, str]:
-        """Run a line, and return its status and its output."""
-        if line.startswith("microos "):  # In this process, which is faster.
+        """Run a command, and return its exit status and output."""
+        if line.startswith("microos "):  # Run it in-process, which is faster.
             ended = CliRunner().invoke(cli, shlex.split(line)[1:], env=self._environment)
             return ended.exit_code, ended.output
         assert self._process.stdout is not None
@@ -71,7 +71,7 @@ class Shell:
         return int(self._process.stdout.readline()), output.read_text()
 
     def repeat(self, line: str, expected: str) -> None:
-        """Run a line until it prints what is expected, or succeeds if nothing is."""
+        """Retry a command until it prints `expected` or, if that is empty, until it succeeds."""
         end, options = time.monotonic() + LONGEST, ELLIPSIS | NORMALIZE_WHITESPACE
         while True:
             status, output = self.run(line)
@@ -82,7 +82,7 @@ class Shell:
             time.sleep(PAUSE)
 
     def close(self) -> None:
-        """Kill the shell and all its programs."""
+        """Kill the shell and all its child processes."""
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.communicate(timeout=TIMEOUT)
 
@@ -96,13 +96,13 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
     environment = {
         **os.environ,
         **FAST_BOOTSTRAP,
-        "MICROOS_RAFT__DEAD_AFTER": "10",  # New nodes get a vote after a third of it.
+        "MICROOS_RAFT__DEAD_AFTER": "10",  # New nodes become voters after a third of this.
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "MICROOS_NODE": node[1],
-        "MICROOS_SEEDS": node[1],  # A client with seeds waits for them on a busy machine.
-        "MICROOS_RPC__TIMEOUT": str(LONGEST),  # A late order would be repeated, and take more.
+        "MICROOS_SEEDS": node[1],  # Explicit seeds make a client wait on a busy machine.
+        "MICROOS_RPC__TIMEOUT": str(LONGEST),  # Retrying a slow order would deduct stock again.
         "MICROOS_TIMEOUT": str(TIMEOUT),
-        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Importing them takes longer than the test.
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Importing plugins takes longer than the test.
     }
     shell = Shell(tmp_path, environment)
     try:
@@ -118,7 +118,7 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
                 if following == "text" and line == lines[-1]:
                     expected = output
                 if command.startswith("kill"):
-                    shell.run(command)  # Killed programs have a status of their own.
+                    shell.run(command)  # Ignore the exit status of killed processes.
                 elif not command.startswith("pip "):
                     shell.repeat(command, expected)
     finally:

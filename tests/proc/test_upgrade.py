@@ -1,4 +1,4 @@
-"""Nodes of the last release work together with those of this version."""
+"""Nodes running the previous release interoperate with nodes running this version."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def git(*arguments: str) -> bytes:
-    """Return the output of git, or nothing if that is missing."""
+    """Return git's output, or nothing if git isn't available."""
     try:
         return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True).stdout
     except OSError:
@@ -26,7 +26,7 @@ def git(*arguments: str) -> bytes:
 
 @pytest.fixture
 def released(tmp_path: Path) -> Path:
-    """A folder with the package as it was when its version was last changed."""
+    """A directory with the package as of the last version bump."""
     changed = ("log", "-1", "--format=%H", "-G^__version__ = ", "--", "microos/__init__.py")
     commit = git(*changed).decode().strip()
     if not commit:
@@ -59,7 +59,7 @@ def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
         assert new.set("orders", 2) == 2
         assert old.read("orders")["value"] == 2
 
-        # The store is in memory, and the old node had its only copies.
+        # The store is in memory, and the old node held the only replicas.
         eventually(lambda: has_all_copies(new), "both nodes have copies of all keys")
         assert old.terminate() == 0
         old._environment = new._environment

@@ -1,4 +1,4 @@
-"""Runs the `microos` commands for calls, the store and the ring against real nodes."""
+"""Runs the `microos` commands for RPC, the KV store and the ring against real nodes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Run = Callable[..., Ended]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
-    """A node that serves a database. Tokens need a secret."""
+    """A node that serves a database, with the cluster secret that tokens require."""
     folder = tmp_path_factory.mktemp("cluster")
     with Processes(folder, MICROOS_SECRET=SECRET) as nodes:
         nodes.form(1, "--db", f"shop=sqlite:///{folder}/shop.db")
@@ -66,7 +66,7 @@ def shop(single_node: Process) -> Iterator[str]:
         text=True,
     ) as process:
         try:
-            # While owners change, a refused write may give a value a new version.
+            # While ownership changes, even a rejected write may bump a value's version.
             eventually(
                 lambda: (len(single_node.ring()["members"]), single_node.ring()["joint"]) == (2, 0),
                 "both nodes are in the ring",
@@ -89,7 +89,7 @@ def microos(request: pytest.FixtureRequest, single_node: Process, shop: str) -> 
 
 @pytest.fixture(scope="module")
 def addresses(cluster: Processes, shop: str) -> dict[str, str]:
-    """All kinds of nodes by name, with one that owns no keys, and one that is only a client."""
+    """The address of each kind of node by name, including one without replicas and a client."""
     first = cluster.all[0]
     for name, settings in (("keyless", "ring.participate = false"), ("client", "client = true")):
         file = cluster.folder / f"{name}.toml"
@@ -98,7 +98,7 @@ def addresses(cluster: Processes, shop: str) -> dict[str, str]:
         cluster.add(name, free_port(), join, "--settings", str(file)).start()
 
     def found() -> dict[str, str]:
-        # The name of a client ends with a part of its id.
+        # A client's name ends with part of its ID.
         members = {each["name"].partition("-")[0]: each for each in first.ask("members")}
         ready = {name: each["address"] for name, each in members.items() if each["ready"]}
         return ready if len(ready) == 4 else {}
@@ -309,13 +309,13 @@ WITH_OWN_TESTS = {
         "restore",
         "ring force-remove",
         "db deregister",
-    ),  # They end or replace parts of the cluster.
-    "event delete-group",  # It needs a group without members.
-    *("event tail", "kv watch", "subscribe"),  # They end with Ctrl-C.
-    *("account recover", "console"),  # They need a secret, or HTTP.
-    # They need a cluster with join tokens.
+    ),  # These stop or replace parts of the cluster.
+    "event delete-group",  # Needs a group without consumers.
+    *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
+    *("account recover", "console"),  # These need a secret or HTTP.
+    # These need a cluster that uses join tokens.
     *(f"cluster {verb}" for verb in ("list", "revoke", "rotate", "secret", "token")),
-    "completion",  # It needs no node.
+    "completion",  # Doesn't need a node.
 }
 
 
@@ -398,7 +398,7 @@ def test_endless_commands_print_what_happens_until_ctrl_c(
 
 
 def test_shells_complete_names_of_the_cluster(shop: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ask the functions that the shells call, and bash itself once."""
+    """Call the completion functions directly, and once through bash itself."""
     own: dict[str, Any] = {"MICROOS_CLUSTER": CLUSTER, "MICROOS_NODE": shop}
     for name, value in own.items():
         monkeypatch.setenv(name, value)

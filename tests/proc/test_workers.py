@@ -164,7 +164,7 @@ class Machine:
         return process
 
     def script(self, code: str, command: str = "", **settings: object) -> subprocess.Popen[str]:
-        """Start `SCRIPT` with `code` at its end. Each node prints the id of its cluster."""
+        """Run `SCRIPT` followed by `code`. Each node prints its cluster ID."""
         name = f"script{len(self._started)}.py"
         (self.path / name).write_text(SCRIPT + code)
         return self.start((command or "exec python {} stock").replace("{}", name), **settings)
@@ -189,7 +189,7 @@ class Machine:
         }
 
     def settled(self, count: int, *, without: set[int] | None = None) -> dict[int, dict[str, Any]]:
-        """Wait until exactly `count` workers run, and each knows the others and has its data."""
+        """Wait until exactly `count` workers are running, see each other and are in sync."""
 
         def check() -> dict[int, dict[str, Any]]:
             workers = self.workers()

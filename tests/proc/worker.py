@@ -1,16 +1,18 @@
-"""A node with a service, controlled by lines on its standard input.
+"""A node with a test service, controlled through stdin.
 
     python -m tests.proc.worker OPTIONS OF microos-node
+
     > ["call", 7]
     < {"result": ["c", 7]}
     > ["body", 100000000]
     < {"error": "LimitError", "reason": "size", "message": "..."}
 
-It serves `work` if `--service work` is given. It handles one line after another. The periodic
-calls that `begin` starts continue in the background. On SIGTERM the node leaves the cluster.
+With `--service work`, the node serves `work`. Requests are handled one line at a time, while the
+periodic calls started by `begin` continue in the background. On SIGTERM, the node leaves the
+cluster.
 
-Optional dependencies cannot be imported in this process. So the tests show that a node works
-without them.
+Importing optional dependencies is blocked in this process, so the tests also prove that a node
+works without them.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def work(name: str) -> microos.Service:
 
 
 class Worker:
-    """Every public method can be called from standard input, by its name."""
+    """The operations available through stdin: every public method can be called by name."""
 
     def __init__(self, node: microos.Node, nursery: trio.Nursery) -> None:
         self._node = node
@@ -92,17 +94,17 @@ class Worker:
         return await self._node.call(BACK, sent) == sent
 
     async def cancel(self) -> bool:
-        """Cancel a call after a while; return whether it was still running."""
+        """Cancel a call after a delay, and return whether it was still running."""
         with trio.move_on_after(0.2) as scope:
             await self._node.call(HANG)
         return scope.cancelled_caught
 
     async def running(self) -> int:
-        """Return the number of handlers that run on this node."""
+        """Return the number of handlers running on this node."""
         return self._node._kernel.calls.handlers.running
 
     async def stream(self, last: int) -> int:
-        """Send numbers through a two-way stream; return their sum."""
+        """Send numbers through a bidirectional stream and return their sum."""
 
         async def numbers() -> AsyncIterator[int]:
             for number in range(last):
@@ -111,7 +113,7 @@ class Worker:
         return sum([number async for number in self._node.call(DOUBLE, numbers())])
 
     async def listen(self, topic: str) -> bool:
-        """Collect the events of a topic from now on."""
+        """Start collecting a topic's events."""
         reader = self._node.event.topic(topic).subscribe()
         await self._nursery.start(self._listen, reader)
         return True
@@ -127,7 +129,7 @@ class Worker:
         return self._heard
 
     async def publish(self, topic: str, value: Any) -> str:
-        """Store an event."""
+        """Publish a durable event."""
         return await self._node.event.topic(topic).publish(value)
 
     async def put(self, key: str, value: int) -> int:
@@ -137,7 +139,7 @@ class Worker:
         return await self._node.kv.bucket("items", int).get(key)
 
     async def owner(self, key: str) -> str:
-        """Return the name of the first owner of a key."""
+        """Return the name of the node that holds a key's primary replica."""
         ring, _ = self._node._kernel.ring.current()
         owner = ring.current(slot_of(seed_of("items"), key.encode()))[0].node_id
         return next(member.name for member in self._node.members() if member.node_id == owner)
@@ -180,7 +182,7 @@ class Worker:
         return self._made
 
     async def end(self) -> list[Any]:
-        """Stop the periodic calls; return their number and all errors."""
+        """Stop the periodic calls, and return their count and errors."""
         self._periodic.cancel()
         while self._pending:
             self._idle = trio.Event()

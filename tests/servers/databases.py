@@ -1,10 +1,11 @@
-"""Real database servers on loopback, each with a data directory of its own.
+"""Real database servers on loopback, each with its own data directory.
 
     with running("postgresql") as server:
         psycopg.connect(server.url)
 
-Most tests ask for a fixture instead: `postgresql`, `mariadb`, `cassandra` or `opensearch`. It gives
-the URL of a server that all tests of a run share. `tests/servers/fetch` provides the programs.
+Most tests use the `postgresql`, `mariadb`, `cassandra` or `opensearch` fixture instead, which
+provides the URL of a server shared by the whole test run. `tests/servers/fetch` downloads the
+executables.
 """
 
 from __future__ import annotations
@@ -27,15 +28,16 @@ from tests.servers.programs import SERVERS, missing, program
 HERE = Path(__file__).parent
 
 TIMEOUT = 180.0
-"""Timeout of a start or stop [s]. Cassandra takes the longest: 10 s on an idle machine."""
+"""Seconds to wait for a server to start or stop. The slowest, Cassandra, takes 10 s when idle."""
 
 USER, PASSWORD = "microos", "secret"
-"""An administrator of PostgreSQL and MariaDB. That of Cassandra is called "cassandra", like
-its password. OpenSearch needs none."""
+"""The administrator for PostgreSQL and MariaDB. Cassandra uses "cassandra" as both user name and
+password, and OpenSearch needs no credentials.
+"""
 
 
 class Server:
-    """A server that keeps its data when it is stopped and started again."""
+    """A server whose data survives restarts."""
 
     def __init__(
         self,
@@ -69,7 +71,7 @@ class Server:
         return True
 
     def stop(self) -> None:
-        """Stop the server. Its connections break."""
+        """Stop the server, dropping its connections."""
         self.process.send_signal(self._stop)
         self.process.wait(TIMEOUT)
 
@@ -89,8 +91,9 @@ def running(name: str) -> Iterator[Server]:
 UNPRIVILEGED = """
     setpriv --reuid=nobody --clear-groups --inh-caps=+dac_override --ambient-caps=+dac_override
 """
-"""Start of a command for PostgreSQL, which refuses to run as root. The user may read all files,
-because the directories of the project and of the data may be closed to others."""
+"""A command prefix for PostgreSQL, which won't run as root. The unprivileged user may read any
+file, because the project and data directories might not be world-readable.
+"""
 
 
 def postgresql(folder: Path, port: int) -> Server:
@@ -106,7 +109,7 @@ def postgresql(folder: Path, port: int) -> Server:
 
     url = f"postgresql://{USER}:{PASSWORD}@127.0.0.1:{port}/postgres"
     command = [*prefix, postgres, "-D", folder / "data", "-h", "127.0.0.1", "-p", str(port)]
-    command += ["-F", "-k", ""]  # Neither fsync nor Unix sockets.
+    command += ["-F", "-k", ""]  # Disable fsync and Unix sockets.
     return Server(url, command, lambda: connect(url).close(), folder, signal.SIGINT)
 
 
@@ -149,7 +152,7 @@ def mariadb(folder: Path, port: int) -> Server:
 
 
 def java(name: str, memory: int) -> list[str | Path]:
-    """Return the start of a command that runs the libraries of a server."""
+    """Return the `java` command prefix with a server's libraries on the class path."""
     if not (SERVERS / name).exists():
         missing(name)
     options = ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"]
