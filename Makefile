@@ -1,20 +1,20 @@
 # All development commands. Each installs what it needs into .venv, at the versions in constraints.txt.
 #
-#   make demo [KEEP=1]                a cluster and a shop on loopback while nodes fail and join
-#   make test [FAST=1] [SCALE=n]      the tests that need only Python; FAST leaves out slow ones, SCALE runs more seeds
+#   make demo [KEEP=1]                runs a cluster and a shop on loopback while nodes fail and join
+#   make test [FAST=1] [SCALE=n]      the tests that need only Python; FAST skips slow ones, SCALE runs more seeds
 #   make test-all [SCALE=n]           fetches the servers and runs the remaining tests
 #   make coverage [FAST=1]            `make test` with branch coverage, reported in build/coverage/html
-#   make lint                         checks format and lint (Python, JavaScript, CSS), types and layers
+#   make lint                         checks formatting, lint (Python, JavaScript, CSS), prose, types and layers
 #   make fix                          formats the code and applies the linters' fixes
-#   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulated worlds; SEED repeats one
-#   make sim LAYER=node FAULT=operator SECONDS=60    only worlds with this kind of fault, of 60 s each
+#   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
+#   make sim LAYER=node FAULT=operator SECONDS=60    only runs with this kind of fault, 60 s each
 #   make chaos [SECONDS=n SEED=n]     real members and clients under faults and deployments; checks their histories
-#   make fuzz [MINUTES=n SEED=n]      random data for all decoders, cores and readers of files
+#   make fuzz [MINUTES=n SEED=n]      fuzzes all decoders, cores and file readers
 #   make bench                        the benchmarks in benchmarks/, one table each
 #   make chart                        measures only the README's speed chart, and redraws it
-#   make scale                        thousands of simulated nodes: traffic, delays, and a picture of them
+#   make scale                        thousands of simulated nodes: measures and charts traffic and latency
 #   make docs                         writes docs/settings.md, docs/cli.md and microos/blocking.pyi from the code
-#   make site                         the documentation as a web site, in build/site
+#   make site                         builds the documentation site in build/site
 #   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
 .PHONY: demo test test-all coverage lint fix upgrade-pins sim chaos fuzz bench chart scale docs site
@@ -29,9 +29,9 @@ READY := .venv/ready
 SEEDS ?= 100
 START ?= 0
 LAYER ?=
-# One more than cores: the tests of real processes mostly wait.
+# One more than the number of cores, because tests with real processes mostly wait.
 JOBS ?= 3
-# Tests start hundreds of processes. Without bytecode files, each would compile all modules.
+# Tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
 # Each target installs only what it needs. A stamp file in .venv records each installed part.

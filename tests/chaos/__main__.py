@@ -1,13 +1,14 @@
 """Inject faults into five real members and two asyncio clients, and check the guarantees.
 
     python -m tests.chaos [--seconds N] [--seed N]              run, then check
-    python -m tests.chaos --check build/chaos/7/history.jsonl   check the history of a run again
+    python -m tests.chaos --check build/chaos/7/history.jsonl   recheck a saved history
 
     plan.py ──▶ cluster.py ──▶ worker.py, one per node ──▶ history ──▶ checkers.py
     faults      injects them   runs clients.py             history.py
 
-The exit status is 0 if all guarantees held, or if the machine lacks the required programs or
-rights. It is 1 if there are anomalies. Each is printed with the operations that prove it.
+The exit status is 0 if all guarantees held, or if the machine lacks the required tools or
+privileges. It is 1 if there are anomalies, each of which is printed with the operations that
+demonstrate it.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from tests.chaos.plan import KINDS, NODES, rounds
 FOLDER = Path("build/chaos")
 
 SHOWN = 60
-"""Number of operations printed per anomaly. The latest ones are printed."""
+"""Maximum number of operations printed per anomaly, counting back from the most recent."""
 
 PAUSE = 2.0
-"""Time without faults before each round [s]."""
+"""Fault-free seconds before each round."""
 
 
 def main() -> int:
@@ -75,7 +76,7 @@ def main() -> int:
 async def run(
     folder: Path, recorder: Recorder, seed: int, seconds: float, kinds: Sequence[str]
 ) -> None:
-    """Start a cluster and inject one round of faults after another."""
+    """Start a cluster and inject successive rounds of faults."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(folder, recorder, seed, nursery)
         await cluster.start()
@@ -113,12 +114,12 @@ def report(history: Sequence[Operation]) -> int:
         print(
             "\n".join(table(sorted([*near, *shown], key=lambda operation: operation.begun), start))
         )
-    print(f"\n{len(anomalies)} anomalies" if anomalies else "\nno anomaly")
+    print(f"\n{len(anomalies)} anomalies" if anomalies else "\nno anomalies")
     return 1 if anomalies else 0
 
 
 def _summary(history: Sequence[Operation]) -> str:
-    """Return a table of outcomes by kind of key, and the longest recovery time."""
+    """Return a table of outcomes by key type, followed by the longest recovery time."""
     outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for operation in history:
         if operation.kind not in ("handle", "audit"):
@@ -147,7 +148,7 @@ def _options() -> argparse.Namespace:
     seed = SystemRandom().randrange(1000)
     parser.add_argument("--seed", type=int, default=seed, help="selects the faults; default random")
     parser.add_argument(
-        "--check", type=Path, metavar="FILE", help="check the history of a former run"
+        "--check", type=Path, metavar="FILE", help="check the history of an earlier run"
     )
     parser.add_argument(
         "--faults",

@@ -2,16 +2,16 @@
 
 | rule | meaning |
 |---|---|
-| register | the operations on a key of the store or of config are linearizable |
+| register | the operations on each KV key and config document are linearizable |
 | version | a version has one value, and versions never decrease |
 | exclusion | a lock never has two running owners |
 | token | a later grant of any lock has a higher fencing token |
-| call | a handler starts at most once per call, an idempotent one three times |
+| call | a handler starts at most once per call, or three times if idempotent |
 | | it never starts if the caller gets `UnavailableError` |
 | event | every acknowledged event is handled, and is still retained at the end of the run |
 | | an event whose publisher got `UnavailableError` is neither |
 | deadline | every operation ends by its deadline |
-| recovery | all operations work soon after the faults, and no process ends by itself |
+| recovery | all operations work soon after the faults, and no process exits on its own |
 | | a deployment stops every process with exit status 0 |
 """
 
@@ -29,13 +29,15 @@ from tests.chaos.history import Operation
 from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 
 REGISTERS = ("plain", "atomic", "durable", "config")
-"""Kinds of key that behave like a register."""
+"""The key types that behave like registers."""
 
 GRACE = 1.0
-"""Tolerance for operations that end after their deadline on a busy machine [s]."""
+"""Seconds by which an operation may overrun its deadline, to allow for a busy machine."""
 
 HANGS = 30.0
-"""An operation without an end hangs if its process runs longer than this after the deadline [s]."""
+"""Seconds past its deadline after which an unfinished operation of a live process counts as
+hung.
+"""
 
 
 class Anomaly(msgspec.Struct, frozen=True):
@@ -47,7 +49,7 @@ class Anomaly(msgspec.Struct, frozen=True):
 
 
 def find_anomalies(history: Sequence[Operation]) -> list[Anomaly]:
-    """Return all anomalies; per key and rule only the first."""
+    """Return the anomalies in a history, at most one per key and rule."""
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         by_key[operation.key].append(operation)
@@ -71,7 +73,7 @@ def find_anomalies(history: Sequence[Operation]) -> list[Anomaly]:
     return found
 
 
-# Store and config.
+# KV store and config.
 
 
 def _registers(operations: list[Operation]) -> Iterator[Anomaly]:
@@ -99,12 +101,12 @@ def _impossible(operations: Sequence[Operation]) -> Operation | None:
 
 
 def _step(operation: Operation, values: dict[int, str | None]) -> Step | None:
-    """Convert an operation into a step of the linearizability checker.
+    """Convert an operation into a step for the linearizability checker.
 
-    Returns None if its outcome says nothing about the value.
+    Returns None if the outcome reveals nothing about the value.
 
     Args:
-        values: The value of every known version.
+        values: Maps each known version to its value.
     """
     begun, ended, label = operation.begun, operation.ended or inf, operation.id
     if operation.error.startswith("ConflictError"):
@@ -125,11 +127,11 @@ def _step(operation: Operation, values: dict[int, str | None]) -> Step | None:
 
 
 def _smallest(operations: list[Operation]) -> list[Operation]:
-    """Return the operations that are needed to make the history impossible.
+    """Shrink a non-linearizable history to the operations that demonstrate the anomaly.
 
-    Two kinds of removal cannot create an anomaly: single reads, and a value with its write and all
-    its reads. Conditional writes depend on earlier values. If the history has any, only reads are
-    removed.
+    Two kinds of removal are safe because they cannot create an anomaly: a single read, and a write
+    together with all reads of its value. Conditional writes depend on earlier values, so only reads
+    are removed from a history that contains any.
     """
     groups = [
         [operation]
@@ -170,10 +172,7 @@ def _versions(operations: list[Operation]) -> Iterator[Anomaly]:
 def _inversion(
     operations: list[Operation], number: Callable[[Operation], int]
 ) -> tuple[Operation, Operation] | None:
-    """Return two operations of which the later one has the lower number, or None.
-
-    The first must have ended before the second began.
-    """
+    """Find two non-overlapping operations where the later one has the lower number, if any."""
     ended = sorted(operations, key=lambda operation: operation.ended or inf)
     highest: Operation | None = None
     index = 0
@@ -191,7 +190,7 @@ def _inversion(
 
 
 def _shared_locks(operations: list[Operation]) -> Iterator[Anomaly]:
-    """Compare the periods in which the owners were running and held the lock."""
+    """Look for overlaps between the intervals in which owners were running and held the lock."""
     granted = [
         operation for operation in operations if operation.token and operation.ended is not None
     ]
@@ -221,7 +220,7 @@ def _tokens(grants: list[Operation]) -> Iterator[Anomaly]:
 
 
 def _wrong_calls(operations: list[Operation]) -> Iterator[Anomaly]:
-    """Compare the outcome for the caller with the handlers that have started."""
+    """Compare the outcome that the caller saw with the number of handler invocations."""
     begun = sum(operation.kind == "handle" for operation in operations)
     for call in operations:
         if call.kind != "call":
@@ -259,7 +258,7 @@ def _wrong_events(operations: list[Operation]) -> Iterator[Anomaly]:
 
 def _deadlines(history: Sequence[Operation]) -> Iterator[Anomaly]:
     last: dict[str, float] = {}
-    """The last time at which each process was running."""
+    """When each process was last seen running."""
     for operation in history:
         last[_process(operation)] = max(
             last.get(_process(operation), 0.0), operation.ended or operation.begun

@@ -1,8 +1,8 @@
-"""The clients of one node. Each runs one operation after another and records it.
+"""The clients of one node. Each runs operations sequentially and records them.
 
 | key | operations |
 |---|---|
-| `plain/…` | `get`, `put` and `delete` of the store at `quorum` |
+| `plain/…` | `get`, `put` and `delete` on the KV store at `quorum` |
 | `atomic/…` | conditional `put` and `delete`, and `update` |
 | `durable/…` | the same in a durable bucket, whose keys also survive an outage |
 | `config/…` | `read_latest`, `set` and `delete`, with and without `if_version` |
@@ -10,9 +10,8 @@
 | `call/…` | one call each, to any node |
 | `publish/…` | one durable event each, handled by one consumer group on all nodes |
 
-Some keys of the store are used during the whole run, to detect data lost over many faults. The
-busy keys change every `PERIOD`. They are few, so that clients often conflict, and their histories
-stay short.
+Some KV keys stay in use for the entire run, to detect data loss across many faults. The hot keys
+are few, so that clients conflict often, and change every `PERIOD` to keep their histories short.
 """
 
 from __future__ import annotations
@@ -33,40 +32,43 @@ from microos.sync._lock import Lease
 from tests.chaos.history import STALL, Operation, Recorder
 
 BULK = 200_000
-"""Size of the documents that fill the log [bytes]."""
+"""Size in bytes of the documents used to fill the Raft log."""
 
 PERIOD = 20.0
-"""How long the busy keys are in use [s]."""
+"""Seconds for which a set of hot keys stays in use."""
 
 BUSY_KEYS = 8
 LASTING_KEYS = 30
 DOCUMENTS = ("one", "other", "shared.left", "shared.right")
-"""Two documents, and two paths in a third one."""
+"""Two separate documents, and two paths within a third."""
 
 LOCKS = 3
 
 TOPIC = "work.requested"
 
 THINK = 0.1
-"""Mean pause between two operations of one client [s]."""
+"""Mean think time of a client, in seconds."""
 
 STEP = 0.02
-"""Time between two checks of a held lock [s]. Twice this time must be less than
-`microos._cluster.consensus.sessions.MARGIN`, by which an owner stops before its lease ends."""
+"""Poll interval for a held lock, in seconds.
+
+This must be less than half of `microos._cluster.consensus.sessions.MARGIN`, the safety margin by
+which an owner stops ahead of its lease expiry.
+"""
 
 LONG_TIMEOUT = 5.0
 TIMEOUTS = (0.5, 2.0, LONG_TIMEOUT)
 TTLS = (2.0, 3.0, 5.0)
 
 Known = tuple[str | None, int]
-"""The value and version of a key that a client has read or written last."""
+"""The value and version of a key, as last read or written by a client."""
 
 ONCE = microos.remote("work.once", returns=str)
 REPEATABLE = microos.remote("work.repeatable", returns=str, idempotent=True)
 
 
 def work(recorder: Recorder) -> microos.Service:
-    """Return the service that every node offers. Its handlers record that they ran."""
+    """Return the service that every node hosts. Its handlers record each invocation."""
     service = microos.Service("work")
 
     @service.rpc
@@ -88,11 +90,11 @@ def work(recorder: Recorder) -> microos.Service:
 
 
 class Clients:
-    """All clients of one node.
+    """The clients of one node.
 
     Args:
-        store: Number of the store, part of its keys. After all nodes were down at once, the store
-            is empty and gets a new number.
+        store: Generation of the KV store, included in its keys. A full outage empties the store and
+            starts a new generation.
     """
 
     def __init__(self, node: microos.Node, recorder: Recorder, random: Random, store: int) -> None:
@@ -111,7 +113,7 @@ class Clients:
         self._has_stopped = anyio.Event()
 
     async def run(self) -> None:
-        """Use the node until `rest` is called."""
+        """Run the workload until `stop` is called."""
         async with anyio.create_task_group() as nursery:
             for do in (self._use_plain, self._use_plain, self._use_atomic, self._use_config):
                 nursery.start_soon(self._repeat, do)
@@ -130,8 +132,8 @@ class Clients:
             await anyio.sleep(self._random.expovariate(1.0 / THINK))
             await do()
 
-    async def rest(self) -> None:
-        """Start no more operations, and wait for those in flight."""
+    async def stop(self) -> None:
+        """Stop issuing operations and wait for those in flight."""
         self._is_resting = True
         await self._has_stopped.wait()
 
@@ -174,7 +176,7 @@ class Clients:
         )
 
     async def _use_call(self) -> None:
-        # Some handlers take longer than the caller's timeout.
+        # Some handlers outlast the caller's timeout.
         seconds = self._random.choice((0.0, 0.0, 0.0, 0.6))
         timeout = self._random.choice(TIMEOUTS)
         await self.call(seconds, idempotent=self._random.random() < 0.5, timeout=timeout)
@@ -192,7 +194,7 @@ class Clients:
         return f"{self._prefix(bucket)}.{period}.{self._random.randrange(BUSY_KEYS)}"
 
     def lasting_keys(self, bucket: str) -> list[str]:
-        """Return the keys that are used during the whole run."""
+        """Return the keys that stay in use for the entire run."""
         return [f"{self._prefix(bucket)}.{number}" for number in range(LASTING_KEYS)]
 
     def _prefix(self, bucket: str) -> str:
@@ -204,10 +206,10 @@ class Clients:
     # After the faults.
 
     async def check(self, share: int, shares: int, deadline: float) -> list[Operation]:
-        """Run operations of all kinds until each succeeds; return those that fail at the deadline.
+        """Retry every kind of operation until it succeeds, and return those that miss the deadline.
 
         Args:
-            share: This node reads all keys and writes every key `share`, `share + shares`, …
+            share: This node reads all keys, but writes only keys `share`, `share + shares`, …
         """
         todo: list[Callable[[], Awaitable[Operation]]] = []
         plain = self.lasting_keys("plain")
@@ -244,7 +246,7 @@ class Clients:
             position = events[-1].position
 
     async def lag(self) -> int:
-        """Return how many events the consumer group has yet to handle."""
+        """Return the lag of the consumer group, in events."""
         return sum(group.lag for group in await self._node.event.groups())
 
     # Unconditional store operations.
@@ -255,7 +257,7 @@ class Clients:
         return operation
 
     async def put(self, key: str, timeout: float) -> Operation:
-        """Put a value. If the outcome is unknown, sometimes repeat the put with its version."""
+        """Write a value. If the outcome is unknown, sometimes retry with the same version."""
         with self._recorder.attempt("put", key, timeout=2 * timeout) as operation:
             try:
                 operation.version = await self._plain.put(key, operation.id, timeout=timeout)
@@ -288,7 +290,7 @@ class Clients:
         return operation
 
     async def replace(self, key: str, known: Known, timeout: float) -> Operation:
-        """Put or delete, on condition that the known version is still current."""
+        """Put or delete a key, provided that the known version is still current."""
         value, version = known
         if version and self._random.random() < 0.2:
             with self._recorder.attempt(
@@ -324,7 +326,7 @@ class Clients:
         return operation
 
     async def set_config(self, key: str, known: Known | None, timeout: float) -> Operation:
-        """Set a document; if `known` is given, on condition that this version is still current."""
+        """Set a document, conditionally on its version if `known` is given."""
         facts = {} if known is None else {"expected": known[0]}
         with self._recorder.attempt("put", key, timeout=timeout, **facts) as operation:
             operation.version = await self._node.config.set(
@@ -342,7 +344,7 @@ class Clients:
         return operation
 
     async def write_much(self) -> None:
-        """Write more to the log than fits into one of its segments."""
+        """Write enough data to overflow a segment of the Raft log."""
         for _ in range(SEGMENT_BYTES // BULK + 2):
             with suppress(MicroosError):
                 await self._node.config.set("bulk", bytes(BULK), timeout=1.0)
@@ -364,9 +366,9 @@ class Clients:
     async def _hold(self, operation: Operation, lease: Lease, seconds: float) -> None:
         """Record the last time at which this process was running and held the lock.
 
-        microos must cancel the block of a running process before the lease ends. So while the
-        process runs, the block counts as holding the lock, even if the lease is lost. A process
-        that was suspended could not be cancelled in time, so a lost lease ends its ownership.
+        microos must cancel the block before the lease expires, so a running process counts as
+        holding the lock even if its lease is lost. A suspended process can't be cancelled in time,
+        so in that case losing the lease ends its ownership.
         """
         now = monotonic()
         until = now + seconds

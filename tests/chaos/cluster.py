@@ -32,18 +32,18 @@ from tests.chaos.plan import MEMBERS, NODES, Fault
 from tests.chaos.worker import Start
 
 RECOVERY = 30.0
-"""After the end of the faults, all operations must work within this time [s]."""
+"""Seconds after the faults end by which all operations must work again."""
 
 REPLACEMENT = 60.0
-"""Further seconds within which lost replicas and voters must be replaced."""
+"""Additional seconds allowed for replacing lost replicas and voters."""
 
 STOPPING = 60.0
-"""Time limit for a node to leave cleanly [s]."""
+"""Seconds allowed for a graceful shutdown."""
 
 DISK = "64m"
 
 LOSS = 20
-"""Share of packets dropped by the fault `loss` [%]."""
+"""Percentage of packets that the `loss` fault drops."""
 
 ROOT = Path(__file__).parents[2]
 
@@ -94,7 +94,7 @@ class Network:
 
 
 class Machine:
-    """A node and its disk. The node may be ended and started again."""
+    """A node and its disk, which survives restarts."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.number = number
@@ -106,7 +106,7 @@ class Machine:
         _run(f"mount -t tmpfs -o size={DISK} tmpfs {self._disk}")
 
     async def start(self) -> None:
-        """Start the node with the data on its disk."""
+        """Start the node with whatever data is on its disk."""
         cluster = self._cluster
         self._starts += 1
         settings: dict[str, object] = {
@@ -142,7 +142,7 @@ class Machine:
         cluster.nursery.start_soon(self._watch, self._process)
 
     async def _watch(self, process: trio.Process) -> None:
-        """Record a crash if the process ends by itself."""
+        """Record a crash if the process exits unexpectedly."""
         code = await process.wait()
         if process is self._process:
             error = f"exit status {code}; see {self._cluster.log_of(self.number)}"
@@ -183,7 +183,7 @@ class Machine:
             yield
 
     async def send(self, *words: object) -> bool:
-        """Send a line to the worker; return whether it could be sent."""
+        """Send a line to the worker, and return False if that failed."""
         if self._process is None or self._process.stdin is None:
             return False
         try:
@@ -193,7 +193,7 @@ class Machine:
         return True
 
     async def ask(self, *words: object) -> str:
-        """Send a line to the worker and return its answer."""
+        """Send a line to the worker and return its response."""
         process = self._process
         if process is None or process.stdout is None or not await self.send(*words):
             return "the node is not running"
@@ -201,17 +201,17 @@ class Machine:
         while not answer.endswith(b"\n"):
             more = await process.stdout.receive_some()
             if not more:
-                return "the node ended before it answered"
+                return "the node exited without responding"
             answer += more
         return answer.decode().strip()
 
 
 class Cluster:
-    """All machines.
+    """The machines under test.
 
     Args:
-        folder: Folder for the history and the logs.
-        nursery: Runs the tasks that watch the processes.
+        folder: Directory for the history and the logs.
+        nursery: Runs the tasks that monitor the processes.
     """
 
     def __init__(self, folder: Path, recorder: Recorder, seed: int, nursery: trio.Nursery) -> None:
@@ -233,14 +233,14 @@ class Cluster:
             await self._machines[node].start()
 
     async def end(self, number: signal.Signals, *nodes: int, must_succeed: bool = False) -> None:
-        """End several nodes at the same time."""
+        """Signal several nodes concurrently and wait for them to exit."""
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 end = partial(self._machines[node].end, must_succeed=must_succeed)
                 nursery.start_soon(end, number)
 
     async def inject(self, fault: Fault) -> None:
-        """Run a fault from its start to its end."""
+        """Inject a fault, and undo it when its duration is over."""
         await trio.sleep(fault.after)
         with self.recorder.attempt("fault", "faults", value=str(fault)):
             async with self._fault(fault):
@@ -285,7 +285,7 @@ class Cluster:
                     machines[0].lose_data()
                 if fault.kind == "outage":
                     self.store += 1
-                    # Clients choose their keys by the store's number, so they restart too.
+                    # Keys include the store generation, so the clients must restart too.
                     nodes = tuple(range(NODES))
                     await self.end(signal.SIGKILL, *others)
                 yield
@@ -305,15 +305,15 @@ class Cluster:
                 raise ValueError(f"unknown kind of fault: {fault.kind}")
 
     async def recover(self) -> None:
-        """Wait until all operations work and all replicas are restored; record the duration."""
+        """Wait until operations succeed and replicas are restored, and record the time taken."""
         async with trio.open_nursery() as nursery:
             for machine in self._machines:
                 nursery.start_soon(self._require, machine, "check")
 
     async def audit(self) -> None:
-        """Stop the workload, wait until all events are handled, and record the retained ones."""
+        """Stop the workload, wait for the consumers to catch up, and record the retained events."""
         for machine in self._machines:
-            await self._require(machine, "rest")
+            await self._require(machine, "stop")
         await self._require(self._machines[-1], "audit")
 
     async def _require(self, machine: Machine, command: str) -> None:
@@ -331,7 +331,7 @@ def host(node: int) -> str:
 
 
 def _between(senders: Sequence[int], receivers: Sequence[int], *, both: bool = False) -> str:
-    """Return an nftables expression for packets from some nodes to others, or both ways."""
+    """Return an nftables expression that matches packets from `senders` to `receivers`."""
     pairs = [(sender, receiver) for sender in senders for receiver in receivers]
     pairs += [(receiver, sender) for sender, receiver in pairs if both]
     elements = ", ".join(f"n{sender} . n{receiver}" for sender, receiver in pairs)
@@ -339,11 +339,7 @@ def _between(senders: Sequence[int], receivers: Sequence[int], *, both: bool = F
 
 
 def _run(command: str, given: str = "") -> None:
-    """Run a command.
-
-    Raises:
-        RuntimeError: The command failed. The message has its error output.
-    """
+    """Run a command, and raise `RuntimeError` with its standard error if it fails."""
     done = subprocess.run(command.split(), input=given, text=True, capture_output=True, check=False)
     if done.returncode:
         raise RuntimeError(f"{command}: {done.stderr.strip()}")

@@ -1,8 +1,9 @@
-"""The history of a run: all operations with their times and outcomes.
+"""The history of a run: every operation with its timing and outcome.
 
-All processes append to the same file. An operation is written when it begins, and again when more
-is known. The last line of an operation is valid. So the history also has the unfinished operations
-of a killed process. Times are CLOCK_MONOTONIC, which all processes of a machine share.
+All processes append to the same file. An operation is written when it starts and again whenever
+more is known about it, and the last line wins. That way the history includes the unfinished
+operations of killed processes. Times come from CLOCK_MONOTONIC, which all processes on a machine
+share.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from msgspec import UNSET, UnsetType
 from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError
 
 STALL = 0.1
-"""If the clock is not read for longer than this, the process was suspended [s]."""
+"""A gap of more than this many seconds between clock reads means the process was suspended."""
 
 Kind = Literal[
     "get",
@@ -38,11 +39,13 @@ Kind = Literal[
 ]
 
 Outcome = Literal["ok", "nothing", "unknown"]
-"""`nothing`: the operation had no effect. `unknown`: it may have, or may still take, effect."""
+"""`nothing` means that the operation had no effect; `unknown` that it may have had one, or still
+may.
+"""
 
 
 class Operation(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """An operation of a client, a started handler, a fault, a recovery or a crash."""
+    """A client operation, handler invocation, fault, recovery or crash."""
 
     id: str
     """NODE.START.NUMBER, unique in the history."""
@@ -51,37 +54,38 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True):
     """KIND/NAME of the object. Operations on different keys are independent."""
     begun: float
     ended: float | None = None
-    """None if the process was killed or the operation cancelled. For a lock, the time at which it
-    was acquired."""
+    """None if the process was killed or the operation was cancelled. For a lock, this is when it
+    was acquired.
+    """
     outcome: Outcome = "unknown"
     error: str = ""
 
     value: str | None = None
-    """The written or found value; None if there is none. A put writes its own id, so every written
-    value is unique."""
+    """The value written or read, if any. A put writes its own ID, which makes values unique."""
     expected: str | UnsetType | None = UNSET
     """The value that a conditional write replaces."""
     version: int = 0
-    """The written or found version. After a conflict, the version that was found instead."""
+    """The version written or read. After a conflict, this is the conflicting version."""
 
     token: int = 0
     """Fencing token of a lock."""
     held_until: float = 0.0
-    """The last instant at which the owner of a lock was running and held it."""
+    """The last time at which the lock owner was running and held the lock."""
 
     idempotent: bool = False
     timeout: float = 0.0
-    """Time limit of the operation [s]; 0: none."""
+    """Timeout in seconds, or 0 for none."""
     ran: float = 0.0
-    """Duration without the time in which the process was suspended [s]."""
+    """Duration in seconds, excluding any time that the process spent suspended."""
 
 
 class Recorder:
-    """Writes the operations of one process to the history.
+    """Appends the operations of one process to the history.
 
     Args:
-        file: Opened for appending without a buffer. Each line is one write, so lines never mix.
-        prefix: Prefix of all ids, unique to this process.
+        file: An unbuffered file in append mode. Each line is a single write, so lines from
+            different processes never interleave.
+        prefix: An ID prefix that is unique to this process.
     """
 
     def __init__(self, file: RawIOBase, prefix: str) -> None:
@@ -92,7 +96,7 @@ class Recorder:
         self._ran = 0.0
 
     def running_time(self) -> float:
-        """Return how long this process has been running [s]. Call it at least every `STALL`."""
+        """Return the seconds spent running. This must be called at least every `STALL` seconds."""
         now = monotonic()
         self._ran += min(now - self._last_read, STALL)
         self._last_read = now
@@ -103,7 +107,7 @@ class Recorder:
         self._file.write(self._encoder.encode(operation) + b"\n")
 
     def note(self, kind: Kind, key: str = "", **facts: Any) -> Operation:
-        """Record the start of an operation. Without `key` it gets a unique one."""
+        """Record the start of an operation, generating a unique key if none is given."""
         id = next(self._ids)
         operation = Operation(
             id=id, kind=kind, key=key or f"{kind}/{id}", begun=monotonic(), **facts
@@ -117,7 +121,8 @@ class Recorder:
     def attempt(self, kind: Kind, key: str = "", **facts: Any) -> Iterator[Operation]:
         """Run the block as one operation, and record its start and end.
 
-        A `MicroosError` ends the operation and is suppressed. A cancelled operation has no end.
+        A `MicroosError` is recorded as the outcome and suppressed. A cancelled operation has no end
+        time.
         """
         operation = self.note(kind, key, **facts)
         began = self.running_time()
@@ -137,7 +142,7 @@ class Recorder:
 
 
 def read_history(path: Path) -> list[Operation]:
-    """Return all operations of a file, in order of their start."""
+    """Return the operations in a history file, ordered by start time."""
     decode = msgspec.json.Decoder(Operation).decode
     operations: dict[str, Operation] = {}
     with path.open("rb") as lines:
@@ -148,7 +153,7 @@ def read_history(path: Path) -> list[Operation]:
 
 
 def table(operations: Iterable[Operation], start: float) -> Iterator[str]:
-    """Yield a readable line per operation, with times relative to `start` [s]."""
+    """Yield one human-readable line per operation, with times in seconds since `start`."""
     for operation in operations:
         ended = "" if operation.ended is None else f"{operation.ended - start:.3f}"
         facts = [

@@ -1,8 +1,7 @@
-"""Runs the program in new Linux namespaces, so that it leaves nothing behind.
+"""Runs the chaos test in fresh Linux namespaces, so that it leaves nothing behind.
 
-The program is the first process of a new PID namespace. When it ends for any reason, the kernel
-kills all other processes of the namespace. Their mounts, network namespaces and links disappear
-with them.
+The test is the init process of a new PID namespace. However it exits, the kernel kills all other
+processes in the namespace, and their mounts, network namespaces and links disappear with them.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ nft 'table bridge trial {
 
 
 def reason_to_skip() -> str:
-    """Return why this machine cannot run the test, or an empty text if it can."""
+    """Return why this machine cannot run the test, or an empty string if it can."""
     for program in PROGRAMS:
         if shutil.which(program) is None:
             return f"{program} is not installed"
@@ -37,8 +36,8 @@ def reason_to_skip() -> str:
 
 
 def enter(arguments: Sequence[str]) -> None:
-    """Replace this process by `python ARGUMENTS` in new namespaces."""
-    # The names of network namespaces are files in /run. A new /run makes them private.
+    """Replace this process with `python ARGUMENTS`, running in new namespaces."""
+    # Named network namespaces are files in /run, so a fresh /run keeps them private.
     script = 'mount -t tmpfs tmpfs /run && exec "$@"'
     command = [*_unshare(), "sh", "-c", script, "sh", sys.executable, *arguments]
     os.execvp(command[0], command)

@@ -1,4 +1,4 @@
-"""The plan of faults, which depends only on the seed.
+"""The fault plan, which depends only on the seed.
 
 A run is a sequence of rounds. In each round one or two faults overlap. Then all faults end, and all
 operations must work again.
@@ -8,12 +8,12 @@ operations must work again.
 | `split` | no packets pass between them and the other nodes |
 | `deaf` | they receive nothing from the other nodes, but can send |
 | `bridge` | the first reaches all nodes; the rest cannot reach the other nodes |
-| `loss` | a share of all packets in the cluster is dropped |
+| `loss` | a fraction of all packets in the cluster is dropped |
 | `pause` | they are suspended for longer than their leases |
 | `disk` | their disks are full |
 | `kill` | they are killed and restarted with their data |
 | `replace` | they are killed and restarted without their data |
-| `restart` | they leave cleanly and are restarted |
+| `restart` | they shut down gracefully and are restarted |
 | `outage` | all members are killed together and restarted with their data |
 | `rollout` | one member after another is replaced by an empty one, gated only by readiness |
 | `scale_in` | they get SIGTERM together, and are restarted later |
@@ -21,9 +21,9 @@ operations must work again.
 Nodes `n0` to `n4` are members, and the rest are clients. Network faults, pauses, kills and restarts
 affect both roles.
 
-The store keeps its data in memory and survives the loss of one owner of a key at a time. So a
-round kills at most one process, and the next round begins after all replicas are restored. An
-outage empties the store, except for its durable buckets. Deployments must lose nothing.
+The KV store is in memory and tolerates losing one replica of a key at a time, so a round kills at
+most one process, and the next round starts only once all replicas are restored. An outage empties
+the store, except for its durable buckets. Deployments must not lose any data.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ MEMBERS = 5
 NODES = MEMBERS + 2
 
 ALONE = ("outage", "rollout", "scale_in")
-"""Kinds that never overlap with another fault."""
+"""Fault kinds that never overlap with another fault."""
 
 ENDING = ("kill", "replace", "restart", *ALONE)
-"""Kinds that end processes."""
+"""Fault kinds that terminate processes."""
 
 MEMBERS_ONLY = ("disk", "replace", *ALONE)
 
@@ -58,7 +58,7 @@ SIZES = {
     "rollout": (MEMBERS,),
     "scale_in": (2, 3, 4),
 }
-"""The possible numbers of affected nodes for each kind of fault."""
+"""How many nodes each kind of fault may affect."""
 
 KINDS = tuple(SIZES)
 
@@ -67,7 +67,7 @@ class Fault(msgspec.Struct, frozen=True):
     kind: str
     nodes: tuple[int, ...]
     after: float
-    """Start, relative to the start of the round [s]."""
+    """Seconds from the start of the round to the start of the fault."""
     seconds: float
 
     def __str__(self) -> str:
@@ -76,7 +76,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def rounds(seed: int, kinds: Sequence[str] = KINDS) -> Iterator[tuple[Fault, ...]]:
-    """Yield rounds without end. Every kind begins one round before any kind begins a second."""
+    """Yield rounds forever. Every fault kind leads one round before any kind leads a second."""
     random = Random(seed)
     while True:
         for kind in random.sample(kinds, len(kinds)):

@@ -1,4 +1,4 @@
-"""Each checker must find an anomaly of its kind, and accept the same history without it."""
+"""Each checker must detect its anomaly, and accept the same history once it is corrected."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ IDS = count(1)
 
 
 def done(kind: Kind, key: str, begun: float, ended: float | None, **facts: Any) -> Operation:
-    """Return a successful operation, or one without an end."""
+    """Return a successful operation, or an unfinished one if `ended` is None."""
     known: dict[str, Any] = {"outcome": "unknown" if ended is None else "ok", **facts}
     return Operation(id=f"n0.1.{next(IDS)}", kind=kind, key=key, begun=begun, ended=ended, **known)
 

@@ -7,7 +7,7 @@ All but `write` are followed by DEADLINE and MORE, and print one line, which is 
 
     ready     wait until the readiness probe passes
     check     print the operations that fail at DEADLINE, or the replicas missing MORE seconds later
-    rest      stop the workload
+    stop      stop the workload
     audit     wait until all events are handled, and record those that are retained
     write     fill the log, so that the disks need more space
 """
@@ -42,7 +42,7 @@ class Start(msgspec.Struct, kw_only=True):
     nodes: int
     """Number of nodes in the cluster."""
     starts: int
-    """How often this node has been started, including this start."""
+    """How many times this node has been started, including this time."""
     backend: Literal["trio", "asyncio"]
     store: int
     """See `Clients`."""
@@ -104,8 +104,8 @@ async def execute(
             return problem or (
                 "" if "client" in start.settings else await shortage(node, deadline + more)
             )
-        case "rest":
-            await clients.rest()
+        case "stop":
+            await clients.stop()
             return ""
         case _:
             while lag := await clients.lag():
@@ -117,7 +117,7 @@ async def execute(
 
 
 async def readiness(node: microos.Node, deadline: float) -> str:
-    """Wait until the node is ready; return the reason if it isn't at the deadline."""
+    """Wait until the node is ready, or return the reason why it isn't by the deadline."""
     try:
         await node.wait_ready(max(0.0, deadline - monotonic()))
     except NoQuorumError as error:
@@ -134,7 +134,7 @@ async def failures(start: Start, node: microos.Node, clients: Clients, deadline:
 
 
 async def shortage(node: microos.Node, deadline: float) -> str:
-    """Wait until the node reports that any single node may fail; return what is missing."""
+    """Wait until the cluster can tolerate the loss of any one node, or return why it can't."""
     while True:
         slots = node.kv.statistics().under_replicated
         voters = node.statistics().voters_may_fail
@@ -143,7 +143,7 @@ async def shortage(node: microos.Node, deadline: float) -> str:
         await anyio.sleep(POLL_INTERVAL)
     if slots:
         return f"{slots} slots lack a replica"
-    return "" if voters else "no voter may fail"
+    return "" if voters else "the cluster can't tolerate a voter failure"
 
 
 async def fail(node: microos.Node) -> None:

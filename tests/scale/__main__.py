@@ -1,13 +1,13 @@
-"""Shows how microos behaves with thousands of nodes, on virtual time.
+"""Measures how microos behaves with thousands of nodes, in virtual time.
 
-    python -m tests.scale [--sizes 100 1000 5000] [--whole 200]
+    python -m tests.scale [--sizes 100 1000 5000] [--full-nodes 200]
 
-    gossip.py   the gossip core alone: traffic and delays
-    whole.py    whole nodes with users and faults
-    regions.py  the time of operations in two regions
+    gossip.py      the gossip core alone: traffic and propagation delay
+    full_nodes.py  full nodes under load and faults
+    regions.py     operation latency across two regions
 
-The table is saved to `benchmarks/results/`, and its picture to `docs/images/`. All figures are the
-same on every machine. It takes about 15 minutes, and 5,000 nodes need 4 GB of memory.
+The table is saved to `benchmarks/results/` and its chart to `docs/images/`. The results are
+identical on every machine. A run takes about 15 minutes, and 5,000 nodes need 4 GB of memory.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ PICTURE = Path("docs/images/scale.svg")
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.scale", description=__doc__)
     parser.add_argument("--sizes", type=int, nargs="*", default=[100, 1000, 5000])
-    parser.add_argument("--whole", type=int, default=200, help="number of whole nodes; 0: none")
+    parser.add_argument(
+        "--full-nodes", type=int, default=200, help="number of full nodes (0 to skip)"
+    )
     options = parser.parse_args()
 
-    # The collector would look at millions of objects again and again.
+    # The garbage collector would repeatedly traverse millions of objects.
     gc.disable()
     found = []
     for size in options.sizes:
@@ -39,8 +41,8 @@ def main() -> None:
     text = table(found)
     gc.enable()
     gc.set_threshold(200_000, 50, 100)
-    if options.whole:
-        text += f"\n{whole.measure(options.whole).summary()}\n\n{regions.measure()}\n"
+    if options.full_nodes:
+        text += f"\n{whole.measure(options.full_nodes).summary()}\n\n{regions.measure()}\n"
     print(f"\n{text}", end="")
     (RESULTS / "scale.txt").write_text(text, encoding="utf-8")
     PICTURE.write_text(render(parse(text)), encoding="utf-8")

@@ -1,7 +1,7 @@
-"""Runs the gossip core of thousands of nodes on virtual time, and counts what they send.
+"""Runs the gossip cores of thousands of nodes in virtual time and measures their traffic.
 
-All nodes begin with the same table, because it would take hours to let 5,000 of them join. Members
-that do not change are one object for all nodes. Otherwise the tables would take 25 GB.
+All nodes start with the same member table, because joining 5,000 of them would take hours. Entries
+that never change are shared between the tables, which would otherwise take 25 GB.
 """
 
 from __future__ import annotations
@@ -25,56 +25,56 @@ from microos.gossip.reconnect import full_sync_stretch
 from microos.settings import GossipSettings
 
 SETTINGS = GossipSettings()
-"""The preset `lan`."""
+"""The `lan` preset."""
 
 LATENCY = 0.0005
 JITTER = 0.0015
-"""Of a message [s]."""
+"""Minimum message latency and maximum jitter, in seconds."""
 
 SETTLE = 2.0
 IDLE = 5.0
-"""How long the nodes only probe each other, before and while they are measured [s]."""
+"""Seconds of probe-only traffic before and during the idle measurement."""
 
 RECORD = bytes(60)
-"""The services of a node, in about this size."""
+"""A stand-in for a node's service record, of typical size."""
 
 STATES = {1: 24, 2: 40, 3: 16}
-"""Bytes of the user states of a node, by kind."""
+"""Size in bytes of each kind of user state."""
 
 WAKE = GossipSender(BootId(0), Address("", 0))
-"""Marks the timer of a node among the messages."""
+"""Sentinel sender that marks a timer in the message queue."""
 
 _decode = lru_cache(4096)(lambda payload: decode_datagram(payload)[0])
-"""Several nodes get the same datagram."""
+"""Cached because several nodes receive the same datagram."""
 
 
 class Figures(msgspec.Struct, frozen=True):
-    """The traffic and the delays in a cluster of one size."""
+    """Gossip traffic and propagation delays for one cluster size."""
 
     nodes: int
     rate: float
-    """Bytes that one node sends per second while nothing changes."""
+    """Bytes per second that each node sends while the cluster is idle."""
     slowest: float
-    """Time until the last node knew a change, at worst [s]."""
+    """Worst-case seconds for a change to reach every node."""
     bound: float
-    """Time in which every change must be known everywhere [s]."""
+    """Guaranteed upper bound on the propagation time, in seconds."""
     per_change: float
-    """Bytes that one node sends for one change."""
+    """Bytes that each node sends per change."""
     death: float
-    """Time until all nodes know that a process has crashed [s]."""
+    """Seconds until every node has detected a crash."""
 
 
 class Nodes:
-    """Gossip cores, and the network between them.
+    """A set of gossip cores and the network between them.
 
     Args:
-        subjects: Number of members that may change. They are the first ones.
+        subjects: How many members may change, starting from the first.
     """
 
     def __init__(self, count: int, *, subjects: int, seed: int = 0) -> None:
         self.now = 0.0
         self.bytes = 0
-        """Sent by all nodes."""
+        """Total bytes sent by all nodes."""
         self.crashed: set[int] = set()
         self._random = random.Random(f"{seed}/network")
         self._heap: list[tuple[float, int, int, object, GossipSender]] = []
@@ -111,7 +111,7 @@ class Nodes:
         common = GossipTable()
         for me in self._me:
             entry = copy(me)
-            entry.digest_hash = 0  # In this digest.
+            entry.digest_hash = 0  # Not yet part of this table's digest.
             common.add(entry)
             common.record_bytes += len(me.body)
         changing = [common.entries[me.node_id] for me in self._me[:subjects]]
@@ -130,7 +130,7 @@ class Nodes:
     # Running.
 
     def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> None:
-        """Advance the clock by `seconds`, or until a condition holds after a message."""
+        """Advance the clock by `seconds`, stopping early once `until` returns True."""
         end = self.now + seconds
         while self._heap and self._heap[0][0] <= end:
             self.now, _, number, message, sender = heappop(self._heap)
@@ -150,7 +150,7 @@ class Nodes:
         self.now = end
 
     def change(self, number: int, action: Callable[[Gossip], None]) -> None:
-        """Let a node change something."""
+        """Apply `action` to a node's core and carry out the effects."""
         action(self.cores[number])
         self._perform(number)
 
@@ -190,7 +190,7 @@ class Nodes:
     # Measuring.
 
     def spread(self, subject: int, knows: Callable[[MemberEntry], bool]) -> float:
-        """Return how long it takes until all other nodes know something about a member [s]."""
+        """Return the seconds until `knows` holds for a member's entry on every other node."""
         node, began = self._me[subject].node_id, self.now
         missing = {
             number: core._state.table.entries[node]
@@ -199,7 +199,7 @@ class Nodes:
         }
 
         def is_known() -> bool:
-            # Most messages change nothing, so look at one node at a time.
+            # Most messages change nothing, so check only one node at a time.
             while missing:
                 number, entry = next(iter(missing.items()))
                 if not knows(entry):
@@ -208,11 +208,11 @@ class Nodes:
             return True
 
         self.run(60.0, is_known)
-        assert not missing, f"{len(missing)} nodes do not know a change after a minute"
+        assert not missing, f"{len(missing)} nodes have not seen the change after a minute"
         return self.now - began
 
     def full_exchange(self) -> float:
-        """Return the bytes per second that the rare exchanges of whole tables add at one node."""
+        """Return the bytes per second per node that the occasional full syncs add."""
         core, other = self.cores[0], self._me[-1].node_id
         core._exchange.push_pull(other, needs_reply=True)
         size = sum(len(encode(message)) for _, message in core.take().streams)
@@ -221,7 +221,7 @@ class Nodes:
 
 
 def _replace(table: GossipTable, entry: MemberEntry) -> None:
-    """Put an object of its own for one member into the table of a node."""
+    """Install a private entry for one member in a node's table."""
     entry.states = dict(entry.states)
     table.entries[entry.node_id] = table.boots[entry.boot] = entry
     table._index[entry.name] = {entry.node_id: entry}
@@ -229,7 +229,7 @@ def _replace(table: GossipTable, entry: MemberEntry) -> None:
 
 
 def measure(count: int, *, seed: int = 0) -> Figures:
-    """Return the figures of a cluster of `count` nodes."""
+    """Measure a cluster of `count` nodes."""
     nodes = Nodes(count, subjects=3, seed=seed)
     nodes.run(SETTLE)
     before = nodes.bytes
@@ -241,7 +241,7 @@ def measure(count: int, *, seed: int = 0) -> Figures:
     nodes.change(0, lambda core: core.announce(b"changed" + RECORD, nodes.now))
     incarnation = core._state.me.incarnation
     times.append(nodes.spread(0, lambda entry: entry.content_incarnation >= incarnation))
-    nodes.run(5.0)  # The change is repeated for a while.
+    nodes.run(5.0)  # The update is retransmitted for a while.
     nodes.change(1, lambda core: core.set_state(2, b"changed", nodes.now))
     times.append(nodes.spread(1, lambda entry: entry.states[2][1] == b"changed"))
     nodes.run(5.0)

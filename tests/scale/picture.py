@@ -1,4 +1,4 @@
-"""The table of `make scale`, and the picture that the documentation shows."""
+"""Formats the results of `make scale` as a table, and as a chart for the documentation."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ HEADING = "nodes   bytes/s per node   change known   bound   bytes per change   
 
 ROW, BAR = 26, 14
 LEFT, WIDTH, RIGHT = 110, 260, 150
-"""Widths of the columns for names, bars and figures [px]."""
+"""Widths in pixels of the label, bar and value columns."""
 
 
 def table(found: Sequence[Figures]) -> str:
-    """Return one line per size of cluster."""
+    """Return a table with one row per cluster size."""
     lines = [
         f"{each.nodes:>5} {each.rate:>18.0f} {each.slowest:>12.2f} s {each.bound:>5.1f} s "
         f"{each.per_change:>18.0f} {each.death:>11.2f} s"
@@ -24,14 +24,14 @@ def table(found: Sequence[Figures]) -> str:
 
 
 def parse(text: str) -> list[Figures]:
-    """Return the figures in a table."""
+    """Parse the output of `table`."""
     lines = text.partition("\n\n")[0].splitlines()[1:]
     rows = [line.replace(" s", "").split() for line in lines]
     return [Figures(int(nodes), *map(float, others)) for nodes, *others in rows]
 
 
 def render(found: Sequence[Figures]) -> str:
-    """Return two bar charts as SVG: the traffic of a node, and the spread of a change."""
+    """Return an SVG with two bar charts: traffic per node, and propagation time."""
     height = ROW * (2 * len(found) + 3)
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{LEFT + WIDTH + RIGHT}" '

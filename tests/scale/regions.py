@@ -1,4 +1,4 @@
-"""Measures the time of operations in a cluster over two regions that are 80 ms apart."""
+"""Measures operation latency in a cluster that spans two regions 80 ms apart."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ OPERATIONS: dict[str, Callable[[microos.Node, int], Awaitable[object]]] = {
 
 
 def measure() -> str:
-    """Return a table with the fastest and the slowest of `ROUNDS` operations from each region."""
+    """Return a table of the minimum and maximum latency over `ROUNDS` operations per region."""
     lines = ["two regions 80 ms apart   from the leader's region    from the other one"]
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready(60.0)
-        await cluster.sleep(60.0)  # Voters are exchanged until both regions have some.
+        await cluster.sleep(60.0)  # Voters are rebalanced until both regions have some.
         leader = cluster.leader()
         regions = sorted(cluster.regions().values(), key=lambda region: leader not in region)
         for name, operation in OPERATIONS.items():

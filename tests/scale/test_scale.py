@@ -1,4 +1,4 @@
-"""A small version of `make scale`, and the saved figures of the large one."""
+"""Runs a small version of `make scale`, and checks the saved results of the full one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PICTURE = ROOT / "docs" / "images" / "scale.svg"
 
 def assert_scales(found: list[Figures]) -> None:
     rates = [each.rate for each in found]
-    assert max(rates) <= 1.2 * min(rates), "the traffic of a node does not depend on the size"
+    assert max(rates) <= 1.2 * min(rates), "per-node traffic must not depend on cluster size"
     for each in found:
         assert each.slowest <= each.bound
 

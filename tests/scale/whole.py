@@ -1,7 +1,8 @@
-"""Runs hundreds of whole nodes in one simulated world, with users and faults.
+"""Runs hundreds of full nodes in one simulation, under load and faults.
 
-All nodes use calls, the store, config and events, while others crash and return, messages are lost,
-and a tenth of the nodes is cut off. At the end, all must agree, and nothing acknowledged is lost.
+The nodes use RPC, the KV store, config and events while others crash and restart, messages are
+dropped, and a tenth of the cluster is partitioned off. In the end all nodes must agree, and no
+acknowledged write may be lost.
 """
 
 from __future__ import annotations
@@ -23,31 +24,31 @@ from tests.sim.scenario import Cluster, run_cluster
 PRICE = microos.remote("shop.price", returns=int, idempotent=True)
 
 ROUND = 2.0
-"""Each fault begins so long after the one before [s]."""
+"""Seconds between successive faults."""
 
 
 class Outcome(msgspec.Struct):
-    """The outcomes of all operations in one world."""
+    """The results of one simulation run."""
 
     nodes: int
     ready: float = 0.0
-    """Time until all nodes were ready, which started at once [s]."""
+    """Seconds until all nodes were ready after starting simultaneously."""
     seconds: float = 0.0
-    """Duration of the world [s]."""
+    """Duration of the run in seconds."""
     roles: dict[str, int] = {}
     done: Counter[str] = msgspec.field(default_factory=Counter)
-    """Operations by kind."""
+    """Operation counts by kind."""
     failed: Counter[str] = msgspec.field(default_factory=Counter)
-    """Of these, the ones that raised an error."""
+    """How many of those raised an error."""
 
     def summary(self) -> str:
-        """Return what happened in a few lines."""
+        """Summarize the run in a few lines."""
         roles = ", ".join(f"{count} {role}" for role, count in sorted(self.roles.items()))
         done = ", ".join(
             f"{count} {kind} ({self.failed[kind]} failed)" for kind, count in self.done.items()
         )
         return (
-            f"{self.nodes} whole nodes: all ready after {self.ready:.1f} s, under faults until "
+            f"{self.nodes} full nodes: all ready after {self.ready:.1f} s, under faults until "
             f"{self.seconds:.1f} s\n{roles}\n{done}\nnothing acknowledged was lost"
         )
 
@@ -63,7 +64,7 @@ def shop() -> microos.Service:
 
 
 class Users:
-    """Use one node after the other."""
+    """Issues operations on randomly chosen nodes."""
 
     def __init__(self, cluster: Cluster, outcome: Outcome, chance: Random) -> None:
         self._cluster = cluster
@@ -71,12 +72,12 @@ class Users:
         self._chance = chance
         self.scope = trio.CancelScope()
         self.written: dict[str, int] = {}
-        """Acknowledged values of the store, by key. Each is written once."""
+        """Acknowledged KV writes, by key. Each key is written only once."""
         self.published: list[int] = []
         """Acknowledged events."""
 
     async def run(self) -> None:
-        """Begin an operation on any node every 50 ms, until `scope` is cancelled."""
+        """Start an operation on a random node every 50 ms until `scope` is cancelled."""
         with self.scope:
             for number in count(1):
                 node = self._chance.choice(self._usable())
@@ -106,10 +107,10 @@ class Users:
 
 
 async def disturb(cluster: Cluster, chance: Random) -> None:
-    """Let nodes crash, lose messages, and cut off a tenth of the nodes; then repair all."""
+    """Crash nodes, drop messages and partition off a tenth of the cluster, then heal it."""
     nodes = range(len(cluster.machines))
     cluster.set_fault_profile(loss=0.01)
-    # With few nodes, two that crash at once may have both copies of a key.
+    # In a small cluster, two simultaneous crashes could take both up-to-date replicas of a key.
     crashed = [cluster.leader(), *chance.sample(nodes, len(nodes) // 50)]
     for number in dict.fromkeys(crashed):
         cluster.crash(number)
@@ -124,7 +125,7 @@ async def disturb(cluster: Cluster, chance: Random) -> None:
 
 
 def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> Outcome:
-    """Run a world of whole nodes; fail if it does not recover, or if something is lost."""
+    """Simulate a cluster of full nodes, and fail unless it recovers without data loss."""
     outcome, chance = Outcome(nodes), Random(seed)
     scores = PlacementCache()
 
@@ -132,7 +133,7 @@ def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> O
         for machine in cluster.machines:
             await machine.opened.wait()
             assert machine.node is not None
-            # A pure function of the members. Each node would compute the same for seconds.
+            # Placement is a pure function of the members, and would cost each node seconds.
             machine.node._kernel.ring.machine._scores = scores
         outcome.ready = await cluster.wait_until(
             lambda: all(node._kernel.readiness.is_ready for node in cluster.nodes),
@@ -143,8 +144,8 @@ def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> O
         cluster.start_soon(users.run)
         await disturb(cluster, chance)
         users.scope.cancel()
-        # A single node may learn of a change only when it compares its table with another one. With
-        # so many nodes, each look at all of them takes a second of processor time.
+        # A straggler may learn of a change only through a full sync. Poll slowly, because at this
+        # size each convergence check takes a second of CPU time.
         while not cluster.is_whole():
             await cluster.sleep(1.0)
         outcome.roles = dict(Counter(node.statistics().role for node in cluster.nodes))

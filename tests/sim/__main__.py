@@ -1,10 +1,10 @@
-"""Command line of the simulator.
+"""The simulator's command line.
 
     python -m tests.sim --seed N [--nodes N] [--seconds S] [--layer cores|node|streams]
     python -m tests.sim --seeds A:B [--fault KIND]    run many seeds on all CPU cores, resumable
-    python -m tests.sim --plan FILE          replay a failed world from its plan file
+    python -m tests.sim --plan FILE          replay a failed run from its plan file
 
-The exit code names the kind of failure: 0 passed, 2 usage error, 10 safety,
+The exit code identifies the kind of failure: 0 passed, 2 usage error, 10 safety,
 11 linearizability, 12 liveness, 13 exception in a node, 14 event storm, 16 error in the simulator
 itself.
 """
@@ -22,7 +22,7 @@ SECONDS = 20
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse the command line, run the worlds it names and return the exit code."""
+    """Run the simulations selected on the command line and return the exit code."""
     parser = _parser()
     options = parser.parse_args(arguments)
     if options.plan is not None:
@@ -57,15 +57,15 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m tests.sim", description="Run simulated clusters."
     )
-    parser.add_argument("--seed", type=int, help="run the world of this seed")
+    parser.add_argument("--seed", type=int, help="run this seed")
     parser.add_argument("--seeds", type=_range, metavar="A:B", help="run the seeds A to B-1")
-    parser.add_argument("--nodes", type=_positive, help="number of nodes (default: drawn, 3 to 7)")
+    parser.add_argument("--nodes", type=_positive, help="number of nodes (default: random, 3 to 7)")
     parser.add_argument("--seconds", type=_positive, help=f"virtual time (default {SECONDS})")
     parser.add_argument("--layer", choices=("cores", "node", "streams"), help="default: node")
     parser.add_argument(
-        "--fault", metavar="KIND", help="with --seeds: run only worlds with this kind of fault"
+        "--fault", metavar="KIND", help="with --seeds: run only seeds with this kind of fault"
     )
-    parser.add_argument("--plan", type=Path, metavar="FILE", help="replay a failed world")
+    parser.add_argument("--plan", type=Path, metavar="FILE", help="replay a failed run")
     parser.add_argument("--trace-hash", action="store_true", help="print the trace hash on a line")
     parser.add_argument("--columns", action="store_true", help="print every event as it happens")
     return parser
@@ -74,13 +74,13 @@ def _parser() -> argparse.ArgumentParser:
 def _range(text: str) -> range:
     begin, _, end = text.partition(":")
     if not begin.isdigit() or not end.isdigit() or int(begin) >= int(end):
-        raise argparse.ArgumentTypeError(f"expected A:B with A < B, found {text!r}")
+        raise argparse.ArgumentTypeError(f"expected A:B with A < B, got {text!r}")
     return range(int(begin), int(end))
 
 
 def _positive(text: str) -> int:
     if not text.isdigit() or int(text) == 0:
-        raise argparse.ArgumentTypeError(f"expected a number above 0, found {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a positive integer, got {text!r}")
     return int(text)
 
 

@@ -3,7 +3,7 @@
 | front end | behavior |
 |---|---|
 | trio | The code runs in the node's own tasks. |
-| threads | The code runs in a task of its own that ignores cancellation, like a thread. |
+| threads | The code runs in a separate task that ignores cancellation, like a thread. |
 | asyncio | Likewise, but it can be cancelled. While its loop hangs, nothing starts or resumes. |
 
 The node reaches it through the same `Adapter` interface as the real front ends.
@@ -28,13 +28,13 @@ FrontEnd = Literal["trio", "threads", "asyncio"]
 
 
 class SimulatedApplication(SameLoopAdapter):
-    """Runs the code that holds a lease as the given front end would."""
+    """Runs lease-holding code the way the given front end would."""
 
     def __init__(self, clock: Clock, front_end: FrontEnd = "trio") -> None:
         self._clock = clock
         self.front_end = front_end
         self.hung_since: float | None = None
-        """When the event loop stopped running callbacks, on the process's clock."""
+        """When the event loop stopped running callbacks, by the process's clock."""
         self._callbacks: list[Callable[[], object]] = []
         self._portal: Portal
 
@@ -44,7 +44,7 @@ class SimulatedApplication(SameLoopAdapter):
         return self
 
     def hang(self) -> None:
-        """Block the event loop until `resume`. Only asyncio has a loop besides the node's."""
+        """Block the event loop until `resume` is called. Only asyncio has a separate loop."""
         if self.front_end == "asyncio" and self.hung_since is None:
             self.hung_since = self._clock.now()
 

@@ -1,11 +1,10 @@
-"""Runs `_cluster/calls/driver.py` between the processes of layer `cores`, over simulated TCP.
+"""Runs `_cluster/calls/driver.py` between the processes of the `cores` layer, over simulated TCP.
 
     post ─▶ Calls ─▶ frames ─▶ Stream ─▶ (in order, once, or not at all) ─▶ Calls
 
-A stream is dialled when there is something to send. While the network is cut, frames wait and
-are sent again; if that lasts too long, the stream is lost. The end of a process resets its
-streams, unless the machine itself is gone: then the other side finds out late. Each side
-learns of a loss for itself.
+Connections are dialed on demand. During a partition, frames are retransmitted until the connection
+times out. When a process exits, its connections are reset, unless the machine is down too, in which
+case the peer only finds out later. Each side detects a lost connection independently.
 """
 
 from __future__ import annotations
@@ -22,33 +21,33 @@ from tests.sim.heap_clock import HeapAlarm
 from tests.sim.host import Host
 
 RETRY = 200 * MILLISECOND
-"""Pause before a frame is sent again over a cut network [ns]."""
+"""Nanoseconds before a frame is retransmitted across a partition."""
 
 LOST_AFTER = 2 * SECOND
-"""A stream is lost if the network is cut for so long [ns]."""
+"""A connection is lost once a partition has lasted this many nanoseconds."""
 
 DIAL_TIMEOUT = SECOND
 
 
 class Exchange(Protocol):
-    """The other processes, as one process reaches them."""
+    """How a process looks up its peers."""
 
     def calls_of(self, node_id: NodeId) -> HeapCalls | None: ...
     def is_silent_node(self, node_id: NodeId) -> bool: ...
 
 
 class Stream:
-    """One stream between two processes."""
+    """A simulated TCP connection between two processes."""
 
     def __init__(self, one: HeapCalls, other: HeapCalls) -> None:
         self._sides = (one, other)
         self._open = [True, True]
         self._held: tuple[list[bytes], list[bytes]] = ([], [])
-        """By sender: frames that wait until the network is no longer cut."""
+        """Frames waiting for the partition to heal, per sender."""
         self._inbox: tuple[deque[bytes], deque[bytes]] = (deque(), deque())
-        """By receiver: frames that have arrived and are not handled yet."""
+        """Frames that have arrived but have not been processed, per receiver."""
         self._arrives = [0, 0]
-        """By receiver: when the last frame sent to it arrives [ns]."""
+        """Arrival time in nanoseconds of the last frame sent, per receiver."""
         self._network = one.host.cluster.network
         self._sim = one.host.sim
         one.streams[other] = other.streams[one] = self
@@ -63,7 +62,7 @@ class Stream:
         return 0 if me is self._sides[0] else 1
 
     def send(self, me: HeapCalls, frame: bytes) -> None:
-        """Send one frame; it arrives in order, unless the stream ends before."""
+        """Send a frame. It arrives in order unless the connection is lost first."""
         side = self._side(me)
         if self._held[side] or not self._transmit(side, frame):
             self._held[side].append(frame)
@@ -98,7 +97,7 @@ class Stream:
         self._sim.after(RETRY, retry)
 
     def _arrive(self, to: int, frame: bytes) -> None:
-        """Pass frames through the gate in the order of their arrival."""
+        """Pass frames through the gate in arrival order."""
         if self._open[to]:
             self._inbox[to].append(frame)
             self._sides[to].gate(lambda: self._noticed(to))
@@ -109,10 +108,10 @@ class Stream:
             if self._open[to]:
                 self._sides[to].take_frame(self, frame)
 
-    # End.
+    # Closing.
 
     def close(self, me: HeapCalls) -> None:
-        """Close this side; the other side learns of it later."""
+        """Close this side. The peer finds out later."""
         side = self._side(me)
         if not self._open[side]:
             return
@@ -122,10 +121,10 @@ class Stream:
         self._reset_other(side)
 
     def process_ended(self, me: HeapCalls, *, silent: bool) -> None:
-        """Reset the stream, because the process at this side has ended.
+        """Reset the connection because the process on this side has exited.
 
         Args:
-            silent: The machine is gone, too, so that the other side must time out.
+            silent: The machine is down too, so the peer only finds out by timing out.
         """
         side = self._side(me)
         self._open[side] = False
@@ -136,7 +135,7 @@ class Stream:
             self._reset_other(side)
 
     def _forget(self) -> None:
-        """Let the next dial of either side create a new stream."""
+        """Unregister the connection, so that the next dial from either side opens a new one."""
         for side in (0, 1):
             streams, other = self._sides[side].streams, self._sides[1 - side]
             if streams.get(other) is self:
@@ -154,7 +153,7 @@ class Stream:
 
 
 class HeapCalls(CallDriver):
-    """All calls of one boot of one node, on the event heap."""
+    """The call driver of one process, running on the event heap."""
 
     def __init__(self, host: Host, exchange: Exchange) -> None:
         super().__init__(clock=host.clock, send=self._send_frames, on_error=_fail)
@@ -162,16 +161,16 @@ class HeapCalls(CallDriver):
         self.host = host
         self.boot = host.boot_id
         self.gate = host.gate
-        """Of this process: the next one on the host has another."""
+        """This process's gate. The host gets a new one on restart."""
         self._number = host.boot
         self._exchange = exchange
         self._sim = host.sim
         self._linked: dict[NodeId, Stream] = {}
-        """By node: the stream that its frames take."""
+        """The connection currently used for each node."""
         self._queued: dict[NodeId, list[bytes]] = {}
-        """By node: frames that wait for a dial."""
+        """Frames waiting for a dial to complete, per node."""
         self.streams: dict[HeapCalls, Stream] = {}
-        """At most one to each process, whichever side has dialled."""
+        """At most one connection per peer process, regardless of which side dialed."""
         self.open(host.id)
 
     def is_alive(self) -> bool:
@@ -201,7 +200,7 @@ class HeapCalls(CallDriver):
             return
 
         def reached() -> None:
-            """Accept in the remote kernel. This side learns of it when the answer arrives."""
+            """Accept in the remote kernel. This side finds out when the response arrives."""
             if not there.is_alive():
                 self._fail_dial(node_id, delays[1])
                 return
@@ -220,12 +219,12 @@ class HeapCalls(CallDriver):
     def _fail_dial(self, node_id: NodeId, delay: int) -> None:
         def failed() -> None:
             if self._queued.pop(node_id, None) is not None:
-                self.dial_failed(node_id, "the dial has failed")
+                self.dial_failed(node_id, "the dial failed")
 
         self._sim.after(delay, lambda: self.gate(failed))
 
     def _connected(self, stream: Stream) -> None:
-        """Use a new stream; it replaces one to an earlier process of the node."""
+        """Adopt a new connection, replacing any to an earlier process of the same node."""
         there = stream.other(self)
         node = there.host.id
         before = self._linked.get(node)
@@ -233,7 +232,7 @@ class HeapCalls(CallDriver):
             return
         if before is not None:
             if before.other(self).boot > there.boot:
-                return  # A late message about an earlier process.
+                return  # A late notification about an earlier process.
             before.close(self)
         self._linked[node] = stream
         for frame in self._queued.pop(node, ()):
@@ -248,14 +247,14 @@ class HeapCalls(CallDriver):
             self.link_lost(there.host.id, there.boot)
 
     def take_frame(self, stream: Stream, frame: bytes) -> None:
-        """Handle one frame of a stream."""
+        """Process a received frame."""
         there = stream.other(self)
         self._sim.trace("call", self.host.name, there.host.name, frame)
         try:
             self.receive(there.host.id, there.boot, [frame])
         except RemoteProtocolError as error:
-            # A faulty member can advance the clocks of two others so far that they refuse each
-            # other for a second (`ring/version_clock.py`).
+            # A faulty member can push the clocks of two other members so far apart that they reject
+            # each other's requests for a second (see `ring/version_clock.py`).
             is_clock = error.reason == "clock" and self.host.cluster.has_faulty_member
             if there.host.is_faulty or is_clock:
                 stream.close(self)
@@ -265,11 +264,11 @@ class HeapCalls(CallDriver):
             self.check()
 
     def end(self, *, silent: bool) -> None:
-        """Reset all streams, because the process has ended."""
+        """Reset all connections when the process exits."""
         for stream in list(self.streams.values()):
             stream.process_ended(self, silent=silent)
 
 
 def _fail(source: str, error: Exception) -> None:
-    """Raise the exception: the world fails where a node would only report it."""
+    """Fail the run on an error that a real node would only log."""
     raise error

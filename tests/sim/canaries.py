@@ -1,18 +1,17 @@
-"""Planted bugs that the simulator must find. They prove that its checkers work.
+"""Planted bugs that the simulator must find, as proof that its checkers work.
 
-Each planted bug (`Canary`) breaks one rule of the production code. It names the simulated worlds
-that reach the broken code, and the invariants that must fail there. The unchanged code must pass
-the same world.
+Each `Canary` breaks one rule of the production code. It names the simulation runs that reach the
+broken code and the invariants that must fail in them. The unmodified code must pass the same runs.
 
-The source of the module is changed while it is imported, so production code has no switch for this.
-The quoted text must occur exactly once in the module. If the code changes, a test fails until the
-quote is updated.
+The bug is patched into the module's source at import time, so production code needs no switch for
+it. The quoted code must occur exactly once in the module; if the module changes, a test fails until
+the quote is updated.
 
-    python -m tests.sim.canaries NAME                    run worlds until one finds the bug
-    python -m tests.sim.canaries NAME --sound --seed N   run seed N with the unchanged code
+    python -m tests.sim.canaries NAME                    try seeds until one finds the bug
+    python -m tests.sim.canaries NAME --sound --seed N   run seed N with the unmodified code
 
-A change of the code may change what happens in a world. So each planted bug lists many worlds,
-first the one that found it last.
+Any code change can alter the course of a run, so each planted bug lists many seeds, starting with
+the one that found it most recently.
 """
 
 from __future__ import annotations
@@ -46,15 +45,15 @@ class Canary:
     """The code to replace. It occurs exactly once in the module."""
     replacement: str
     scenario: str
-    """A function of `canary_scenarios` that takes a number and returns an `Outcome`."""
+    """Name of a function in `canary_scenarios` that takes a seed and returns an `Outcome`."""
     dies: tuple[str, ...]
-    """Patterns of `Outcome.cause`, kind and invariant. One of them must match."""
+    """Glob patterns for `Outcome.cause` (kind and invariant), one of which must match."""
     seeds: Sequence[int]
-    """Numbers of the worlds to run, in order, until one finds the bug."""
+    """The seeds to try, in order, until one finds the bug."""
 
 
 def first(known: int, tries: int) -> tuple[int, ...]:
-    """Return `tries` world numbers: `known` first, then 0, 1, ..."""
+    """Return `tries` seeds: `known` first, then 0, 1, ..."""
     return (known, *(n for n in range(tries) if n != known))[:tries]
 
 
@@ -155,7 +154,7 @@ CANARIES = (
     ),
     Canary(
         name="commits-an-old-term-by-counting",
-        breaks="A leader commits an entry of an old term by counting copies (Raft, figure 8).",
+        breaks="A leader commits an entry of an old term by counting replicas (Raft, figure 8).",
         module="microos.raft.replication",
         text="return index if self._log.term(index) == self._term else None",
         replacement="return index",
@@ -177,7 +176,7 @@ CANARIES = (
     ),
     Canary(
         name="reads-without-a-round",
-        breaks="A leader answers reads without confirming its leadership.",
+        breaks="A leader serves reads without confirming its leadership.",
         module="microos.raft.reads",
         text="reached = joint_quorum_index(configuration, self._echoed)",
         replacement="reached = self.round",
@@ -227,7 +226,7 @@ CANARIES = (
     ),
     Canary(
         name="owner-outlives-its-lease",
-        breaks="A lock owner is not cancelled before another one can get the lock.",
+        breaks="A lock owner is not cancelled before the lock can be granted again.",
         module="microos._cluster.consensus.sessions",
         text="return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN",
         replacement="return sent + ttl * 2.0",
@@ -300,7 +299,7 @@ CANARIES = (
     ),
     Canary(
         name="never-fetches-the-events-that-a-snapshot-names",
-        breaks="A new node takes the names of chunks in a snapshot for the events themselves.",
+        breaks="A new node treats the chunk names in a snapshot as if it had the events.",
         module="microos.event._chunk_store",
         text="return closed.file in self._files or self._machine.is_unsaved(closed.file)",
         replacement="return True",
@@ -310,7 +309,7 @@ CANARIES = (
     ),
     Canary(
         name="settles-before-copies-are-whole",
-        breaks="A slot settles before its new owners have complete copies.",
+        breaks="A slot settles before its new owners are in sync.",
         module="microos.ring.planner",
         text="if is_awaited or have < quorum_size(len(replica_set)):",
         replacement="if False:",
@@ -320,7 +319,7 @@ CANARIES = (
     ),
     Canary(
         name="fills-a-copy-from-one-source",
-        breaks="A new copy counts as complete after reading from one source instead of a quorum.",
+        breaks="A new replica counts as in sync after reading from one source instead of a quorum.",
         module="microos.ring.anti_entropy",
         text="needed = min(sources_needed(len(current)), len(live))",
         replacement="needed = 1",
@@ -330,7 +329,7 @@ CANARIES = (
     ),
     Canary(
         name="stays-on-the-old-chain",
-        breaks="An operation is not repeated when the owners of its slot have changed.",
+        breaks="An operation is not retried when the owners of its slot have changed.",
         module="microos.ring.operation",
         text="elif code & ReplicaCode.NEWER_SLOT:",
         replacement="elif code & 1024:",
@@ -360,7 +359,7 @@ CANARIES = (
     ),
     Canary(
         name="writes-again-above-a-newer-version",
-        breaks="A write that meets a newer version is repeated with a version above it.",
+        breaks="A write that encounters a newer version is retried with a higher one.",
         module="microos.ring.fast_path",
         text="                write.needed -= 1\n",
         replacement=(
@@ -410,7 +409,7 @@ CANARIES = (
     ),
     Canary(
         name="takes-another-version-for-a-confirmation",
-        breaks="A read returns the local copy although another owner has a different version.",
+        breaks="A read returns the local value although another owner has a different version.",
         module="microos.ring.fast_path",
         text="            if head == head_of(entry):",
         replacement="            if head:",
@@ -420,7 +419,7 @@ CANARIES = (
     ),
     Canary(
         name="is-content-with-one-acknowledgement",
-        breaks="A write on the fast path ends after one acknowledgement instead of two.",
+        breaks="A write on the fast path completes after one acknowledgment instead of two.",
         module="microos.ring.fast_path",
         text="                write.needed -= 1\n",
         replacement="                write.needed = 0\n",
@@ -430,7 +429,7 @@ CANARIES = (
     ),
     Canary(
         name="reads-current-alone",
-        breaks="A read of a joint slot asks the current owners only, not the next ones.",
+        breaks="A read of a joint slot queries only the current owners, not the next ones.",
         module="microos.ring.get",
         text="        up = self._start_votes(replica_sets)\n",
         replacement="        up = self._start_votes(replica_sets[:1])\n",
@@ -456,7 +455,7 @@ CANARIES = (
     ),
     Canary(
         name="answers-for-an-earlier-boot",
-        breaks="A restarted owner answers requests to its former process, with empty copies.",
+        breaks="A restarted owner serves requests for its previous boot from empty replicas.",
         module="microos.ring.replica",
         text="if request.boot != self.me.boot:",
         replacement="if False:",
@@ -486,7 +485,7 @@ CANARIES = (
     ),
     Canary(
         name="shows-the-all-clear-during-a-fill",
-        breaks="Every owner that is alive counts as having complete copies.",
+        breaks="Every live owner counts as in sync.",
         module="microos.ring.ring",
         text="if in_sync.get(owner, 0) < self.number:",
         replacement="if owner not in in_sync:",
@@ -496,7 +495,7 @@ CANARIES = (
     ),
     Canary(
         name="uses-an-id-again",
-        breaks="Call ids are reused, so a late answer to an earlier call matches a new one.",
+        breaks="Call IDs are reused, so a late response to an earlier call matches a new one.",
         module="microos.rpc.core",
         text="        id = next(self._ids)\n",
         replacement=("        id = 1\n        while id in self._pending:\n            id += 1\n"),
@@ -519,7 +518,7 @@ CANARIES = (
     ),
     Canary(
         name="forgets-the-dead-at-once",
-        breaks="A dead member is forgotten at once.",
+        breaks="A dead member is forgotten immediately.",
         module="microos.gossip.updates",
         text='self._state.timers.set(("forget", entry.node_id), entry.since + ttl)',
         replacement='self._state.timers.set(("forget", entry.node_id), now)',
@@ -549,7 +548,7 @@ CANARIES = (
     ),
     Canary(
         name="repeats-a-message-with-an-unknown-outcome",
-        breaks="A message that may have arrived is sent to another member of its group.",
+        breaks="A message that may have arrived is sent to another consumer in its group.",
         module="microos.event._transient",
         text="elif isinstance(outcome, UnavailableError):\n            failed = batch",
         replacement="elif outcome:\n            failed = batch",
@@ -559,7 +558,7 @@ CANARIES = (
     ),
     Canary(
         name="counts-an-event-as-handled-while-its-handler-runs",
-        breaks="A report acknowledges events whose handlers have not returned.",
+        breaks="An offset commit covers events whose handlers have not returned.",
         module="microos.event._consumer",
         text="            attempts = event.attempts\n",
         replacement=(
@@ -593,7 +592,7 @@ CANARIES = (
     ),
     Canary(
         name="gives-a-partition-away-before-its-owner-has-given-it-back",
-        breaks="Two members of a group handle the events of one partition.",
+        breaks="Two consumers in a group process the same partition.",
         module="microos.event._group_machine",
         text="        if partition.owner is None:\n            partition.owner = consumer",
         replacement="        if True:\n            partition.owner = consumer",
@@ -652,7 +651,7 @@ CANARIES = (
     ),
     Canary(
         name="accepts-a-refresh-token-again",
-        breaks="An old refresh token, which a thief may have, still works.",
+        breaks="An old refresh token, which may have been stolen, still works.",
         module="microos.auth._machine",
         text="        if command.refresh != login.refresh and not is_retry:\n",
         replacement="        if False:\n",
@@ -662,7 +661,7 @@ CANARIES = (
     ),
     Canary(
         name="keeps-ended-tokens-in-its-cache",
-        breaks="A node accepts a token that it has checked before, although its login has ended.",
+        breaks="A node accepts a cached token although its login has been revoked.",
         module="microos.auth._tokens",
         text="        self._known.clear()\n",
         replacement="",
@@ -672,7 +671,7 @@ CANARIES = (
     ),
     Canary(
         name="forgets-revocations-in-snapshots",
-        breaks="A node that continues from a snapshot accepts tokens that were revoked before it.",
+        breaks="A node that restores a snapshot accepts tokens that were revoked before it.",
         module="microos.auth._machine",
         text="            tuple(self.revoked.items()),\n",
         replacement="            (),\n",
@@ -692,7 +691,7 @@ CANARIES = (
     ),
     Canary(
         name="shares-a-lock-that-is-held-exclusively",
-        breaks="A reader gets a lock although its owner has locked out all others.",
+        breaks="A reader gets a lock although it is held exclusively.",
         module="microos.sync._machine",
         text="    return min((owner.limit for owner in lock.owners.values()), default=",
         replacement="    return max((owner.limit for owner in lock.owners.values()), default=",
@@ -702,7 +701,7 @@ CANARIES = (
     ),
     Canary(
         name="lets-readers-overtake-a-writer",
-        breaks="Shared requests are granted first, so an exclusive one may wait for ever.",
+        breaks="Shared requests are granted first, so an exclusive one may starve.",
         module="microos.sync._machine",
         text="            claimant, waiter = next(iter(lock.waiters.items()))\n",
         replacement=(
@@ -714,7 +713,7 @@ CANARIES = (
     ),
     Canary(
         name="skips-keys-that-another-owner-has",
-        breaks="A page of a scan ends after names of which some owners have not told all.",
+        breaks="A scan page extends past the last key that some owners returned.",
         module="microos.ring.find",
         text="if name <= min(ends)",
         replacement="if name <= max(ends)",
@@ -724,7 +723,7 @@ CANARIES = (
     ),
     Canary(
         name="counts-only-the-last-of-several-increments",
-        breaks="Increments that are written together are applied to the same old number.",
+        breaks="Batched increments are all applied to the same old value.",
         module="microos._cluster.combiner",
         text="partial(update.context.run, update.change, after)",
         replacement="partial(update.context.run, update.change, before)",
@@ -734,7 +733,7 @@ CANARIES = (
     ),
     Canary(
         name="evicts-a-value-without-a-trace",
-        breaks="An evicted value leaves no tombstone, so an older copy takes its place.",
+        breaks="An evicted value leaves no tombstone, so an older replica takes its place.",
         module="microos.ring.store",
         text="self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))",
         replacement="self.forget(oldest_slot, oldest)",
@@ -784,7 +783,7 @@ CANARIES = (
     ),
     Canary(
         name="lets-several-callers-load-a-cached-value",
-        breaks="A caller gets the claim to load a value although another one has it.",
+        breaks="A caller claims the load of a value that another is already loading.",
         module="microos.kv._cache",
         text="token, if_version=replaced, ttl=",
         replacement="token, ttl=",
@@ -804,7 +803,7 @@ CANARIES = (
     ),
     Canary(
         name="writes-an-override-to-the-cluster",
-        breaks="An update of a config value begins with the value that only its own node reads.",
+        breaks="An update of a config value starts from the node's local override.",
         module="microos.config._value",
         text="        documents = [] if document is None else [document.document]\n        data",
         replacement="        documents = self._resolver.documents_of(path, namespace)\n"
@@ -859,7 +858,7 @@ BY_NAME = {canary.name: canary for canary in CANARIES}
 
 
 class Mutation(importlib.abc.MetaPathFinder):
-    """An import hook that changes the source of one module."""
+    """An import hook that patches the source of one module."""
 
     def __init__(self, canary: Canary) -> None:
         self._canary = canary
@@ -879,7 +878,7 @@ class Mutation(importlib.abc.MetaPathFinder):
 
 
 class _Loader(importlib.machinery.SourceFileLoader):
-    """Compiles the changed source and ignores cached bytecode."""
+    """Compiles the patched source, bypassing cached bytecode."""
 
     def __init__(self, fullname: str, path: str, canary: Canary) -> None:
         super().__init__(fullname, path)
@@ -906,8 +905,8 @@ def mutated(source: str, canary: Canary) -> str:
 
 
 def run_seeds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) -> dict[str, Any]:
-    """Run worlds until one fails; return the last outcome as a dict of plain values."""
-    # Import only now, after the import hook is installed.
+    """Try seeds until a run fails, and return the last outcome as a JSON-compatible dict."""
+    # This import must happen after the import hook is installed.
     scenarios = importlib.import_module("tests.sim.canary_scenarios")
     found: dict[str, Any] = {}
     for number in numbers:
@@ -938,7 +937,7 @@ def in_fresh_process(canary: Canary, *arguments: str, salt: int = 1) -> dict[str
         check=False,
     )
     if done.returncode != 0:
-        raise RuntimeError(f"{canary.name} {' '.join(arguments)} ended with {done.stderr}")
+        raise RuntimeError(f"{canary.name} {' '.join(arguments)} failed: {done.stderr}")
     found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     return found
 
@@ -946,7 +945,7 @@ def in_fresh_process(canary: Canary, *arguments: str, salt: int = 1) -> dict[str
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.canaries")
     parser.add_argument("name", choices=BY_NAME)
-    parser.add_argument("--sound", action="store_true", help="run the unchanged code")
+    parser.add_argument("--sound", action="store_true", help="run the unmodified code")
     parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument("--once", action="store_true", help="skip the comparison of two processes")
     options = parser.parse_args()

@@ -1,7 +1,7 @@
-"""The worlds that find the planted bugs. Each function builds and runs a small world by number.
+"""The scenarios that expose the planted bugs. Each function runs a small simulation from a seed.
 
-`canaries.py` imports this module after it has installed its import hook. Otherwise the hook could
-not change the modules imported here.
+`canaries.py` imports this module only after installing its import hook, which could not otherwise
+patch the modules imported here.
 """
 
 from __future__ import annotations
@@ -41,22 +41,22 @@ from tests.storage.history import IDENTITY, ME, SEGMENT, entry, persist
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """The result of one world."""
+    """The result of one run."""
 
     number: int
     cause: str = ""
-    """Kind and invariant of the failure; empty if the world passed."""
+    """Kind and invariant of the failure; empty if the run passed."""
     detail: str = ""
     trace: str = ""
     """The trace hash."""
 
 
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
-    """Draw a world without regions, events, logins, features, slow code and faulty members."""
+    """Draw a run with no regions, events, logins, features, slow code or faulty members."""
     config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0, client_faults=False)
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
-    return config, [fault for fault in plan if fault.kind not in ("nonsense", "hang")]
+    return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
 
 
 def _cores(config: Config, plan: list[Fault]) -> Outcome:
@@ -80,26 +80,26 @@ def _outcome(number: int, sim: Layer) -> Outcome:
 
 
 def swarm(number: int) -> Outcome:
-    """Run the randomly drawn world of a seed in layer `cores`, without a store."""
+    """Run a random `cores` simulation without a KV store."""
     config, plan = draw(number, 3 + number % 2 * 2, 20, "cores")
     config.store = None
     return _cores(config, plan)
 
 
 def nodes(number: int) -> Outcome:
-    """Run the randomly drawn world of a seed in layer `node`."""
+    """Run a random `node` simulation."""
     return _nodes(*draw(number, 3, 16, "node"))
 
 
 def rollout(number: int) -> Outcome:
-    """Replace four members in a random order, with a store that takes 80 s to move."""
+    """Replace four members in random order, with a store that takes 80 s to transfer."""
     config, _ = draw(number, 4, 16, "node")
     config.client_nodes, config.events = 0, None
     return _nodes(swarms.with_rollout(config, 80), [Fault(SECOND, "rollout", {"number": number})])
 
 
 def event_rollout(number: int) -> Outcome:
-    """Replace four members that publish events, with a store that moves quickly."""
+    """Replace four members that publish events, with a store that transfers quickly."""
     config, _ = draw(number, 4, 16, "node")
     config.client_nodes = 0
     config.events = Events(keys=4, think_ns=SECOND, attempts=2, keep_seconds=48, keep_bytes=1 << 30)
@@ -107,7 +107,7 @@ def event_rollout(number: int) -> Outcome:
 
 
 def shared_locks(number: int) -> Outcome:
-    """Run nodes whose users compete for one lock, exclusively, as readers and as a semaphore."""
+    """Have users contend for one lock in exclusive, shared and semaphore mode."""
     config, _ = draw(number, 3, 16, "node")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.5), clients=4, locks=1, think_ns=200 * MILLISECOND, ttl=2.0
@@ -117,14 +117,14 @@ def shared_locks(number: int) -> Outcome:
 
 
 def with_client(number: int) -> Outcome:
-    """Run a drawn world of layer `node` whose fourth node is a client, without a store."""
+    """Run a random `node` simulation with no KV store, in which the fourth node is a client."""
     config, plan = draw(number, 4, 16, "node")
     config.client_nodes, config.store = 1, None
     return _nodes(config, plan)
 
 
 def broken_link(number: int) -> Outcome:
-    """Run healthy nodes while the link from a client to the leader or to its member is broken."""
+    """Break the link from a client to the leader or to the member it follows."""
     config, _ = draw(number, 4, 21, "node")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.5),
@@ -144,16 +144,16 @@ def broken_link(number: int) -> Outcome:
 
 
 def streams(number: int) -> Outcome:
-    """Run the randomly drawn world of a seed in layer `streams`."""
+    """Run a random `streams` simulation."""
     sim = StreamsSimulation(*draw(number, 3, 16, "streams"))
     sim.run()
     return _outcome(number, sim)
 
 
 def quarrel(number: int) -> Outcome:
-    """Run a group whose leader is isolated or crashes again and again.
+    """Repeatedly isolate or crash the leader and other members.
 
-    Each append carries one entry, so the logs of the members diverge.
+    Each append carries a single entry, so the members' logs diverge.
     """
     chance = random.Random(f"quarrel/{number}")
     config, _ = draw(number, 3, 18, "cores")
@@ -197,7 +197,7 @@ def quarrel(number: int) -> Outcome:
 
 
 def restless(number: int) -> Outcome:
-    """Run nodes with slow disks under load, and crash them again and again."""
+    """Repeatedly crash nodes that have slow disks and are under load."""
     config, _ = draw(number, 3, 16, "node")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.5), sync_ns=30 * MILLISECOND, clients=4, think_ns=20 * MILLISECOND
@@ -213,7 +213,7 @@ def restless(number: int) -> Outcome:
 
 
 def parted(number: int) -> Outcome:
-    """Run nodes that hold locks with short leases, and isolate one node after another."""
+    """Isolate nodes in turn while they hold locks with short leases."""
     timeout = 0.5
     config, _ = draw(number, 3, 18, "node")
     config = msgspec.structs.replace(
@@ -236,7 +236,7 @@ def parted(number: int) -> Outcome:
 
 
 def _calm(config: Config, *, timeout: float) -> Config:
-    """Return a configuration without random faults. Only the faults of the plan happen."""
+    """Disable random faults, leaving only those in the plan."""
     raft = RaftSettings(
         election_timeout_max=timeout,
         heartbeat_interval=timeout / 8,
@@ -276,7 +276,7 @@ class _Figure8(CoresSimulation):
     """Start of the current step."""
 
     def direct(self) -> None:
-        """Check the members, and go to the next step when its condition holds."""
+        """Advance to the next step once the members are in the required state."""
         if self.sim.now >= self.config.tail_ns:
             return
         self.sim.after(self.TICK, self.direct)
@@ -284,7 +284,7 @@ class _Figure8(CoresSimulation):
         if len(cores) < 3 or None in cores:
             return
         if self.act and self.sim.now > self.acted_ns + 4 * SECOND:
-            self._next(0)  # The members behaved differently. Start over.
+            self._next(0)  # The run has gone off script, so start over.
             self.network._cuts.clear()
         getattr(self, f"_act{self.act}")(cores)
 
@@ -365,7 +365,7 @@ def figure_8(number: int) -> Outcome:
 
 
 class _Usurped(NodesSimulation):
-    """Transfers leadership away from a lock owner and isolates it before it learns of that."""
+    """Transfers leadership away from a lock owner and isolates it before it finds out."""
 
     def direct(self) -> None:
         if self.sim.now >= self.config.tail_ns:
@@ -385,7 +385,7 @@ class _Usurped(NodesSimulation):
 
 
 def usurped(number: int) -> Outcome:
-    """Run nodes whose leader loses its leadership unnoticed while it holds a lock."""
+    """Depose a leader without its knowledge while it holds a lock."""
     timeout = 0.5
     config, _ = draw(number, 3, 24, "node")
     config = msgspec.structs.replace(
@@ -398,7 +398,7 @@ def usurped(number: int) -> Outcome:
 
 
 def slumber(number: int) -> Outcome:
-    """Run a group whose leaders are isolated and paused, and resume after a new election."""
+    """Isolate and pause each leader, and resume it after a new one is elected."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.2), clients=2, keys=1, think_ns=20 * MILLISECOND, ttl=4.0
@@ -416,7 +416,7 @@ def slumber(number: int) -> Outcome:
 
 
 def deserted(number: int) -> Outcome:
-    """Run a group on a lossy network. Each leader leaves for good, until one member remains."""
+    """Remove successive leaders on a lossy network until only one member remains."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.2),
@@ -430,7 +430,7 @@ def deserted(number: int) -> Outcome:
 
 
 def worn(number: int) -> Outcome:
-    """Run members whose fsyncs fail at times. Each failure must end the member, which restarts."""
+    """Make fsync fail occasionally. Each failure must terminate the member, which restarts."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.2), clients=2, keys=1, think_ns=20 * MILLISECOND, ttl=4.0
@@ -448,7 +448,7 @@ def worn(number: int) -> Outcome:
 
 
 def rotten(number: int) -> Outcome:
-    """Open a log of several segments in which one bit of the written data has been flipped."""
+    """Open a multi-segment log in which one bit has been flipped."""
     return trio.run(_rotten, number)
 
 
@@ -480,9 +480,9 @@ async def _rotten(number: int) -> Outcome:
 
 
 def moving(number: int) -> Outcome:
-    """Run a busy store whose ring changes constantly, because nodes are isolated or crash.
+    """Run a busy KV store whose ring keeps changing as nodes are isolated or crash.
 
-    Crashes are far enough apart for lost copies to be restored. So no acknowledged write may be
+    Crashes are far enough apart for lost replicas to be restored, so no acknowledged write may be
     lost.
     """
     chance = random.Random(f"moving/{number}")
@@ -533,7 +533,9 @@ def _moving(number: int, chance: random.Random) -> tuple[Config, list[Fault]]:
 
 
 def contended(number: int) -> Outcome:
-    """Run `moving` with more clients, whose conditional writes use different coordinators."""
+    """Like `ring_churn`, but with more clients, whose conditional writes race across
+    coordinators.
+    """
     chance = random.Random(f"contended/{number}")
     config, plan = _moving(number, chance)
     assert config.store is not None
@@ -543,7 +545,7 @@ def contended(number: int) -> Outcome:
 
 
 def purged(number: int) -> Outcome:
-    """Run owners that are isolated but seen alive while the other owners delete their keys."""
+    """Isolate a replica owner, undetected, while the other owners delete its keys."""
     chance = random.Random(f"purged/{number}")
     config = _forgetful(number, chance)
     plan: list[Fault] = []
@@ -555,7 +557,7 @@ def purged(number: int) -> Outcome:
 
 
 class _Belated(CoresSimulation):
-    """Delays all messages of one link after another for seconds, in one direction."""
+    """Stalls one link after another in one direction, for seconds at a time."""
 
     def direct(self) -> None:
         chance = self.sim.random(f"belated/{self.sim.now}")
@@ -566,10 +568,10 @@ class _Belated(CoresSimulation):
 
 
 def belated(number: int) -> Outcome:
-    """Run a store in which writes arrive after the tombstone of their key has been purged."""
+    """Delay writes until after the tombstone for their key has been purged."""
     config = _forgetful(number, random.Random(f"belated/{number}"))
     assert config.store is not None
-    # Many keys: a late write does harm only if the key was not written again after the delete.
+    # Use many keys, because a late write is harmful only if the key wasn't rewritten since.
     config.store.keys, config.store.think_ns = 80, 15 * MILLISECOND
     sim = _Belated(config, [])
     sim.sim.at(2 * SECOND, sim.direct)
@@ -578,7 +580,7 @@ def belated(number: int) -> Outcome:
 
 
 def _forgetful(number: int, chance: random.Random) -> Config:
-    """Return a configuration that purges tombstones early and never notices a dead node."""
+    """Return a configuration that purges tombstones early and never detects a dead node."""
     config, _ = _moving(number, chance)
     assert config.store is not None
     store = config.store
@@ -589,13 +591,13 @@ def _forgetful(number: int, chance: random.Random) -> Config:
 
 
 class _Staged(CoresSimulation):
-    """A scenario in steps about the owners of a key. `_act0`, `_act1`, … are the steps."""
+    """A scripted scenario involving the owners of a key. Its steps are `_act0`, `_act1`, …"""
 
     TICK = 5 * MILLISECOND
     act = 0
 
     def direct(self) -> None:
-        """Run the current step, which goes to the next one when its condition holds."""
+        """Run the current step, which advances to the next once its condition holds."""
         if self.sim.now >= self.config.tail_ns - 3 * SECOND:
             return
         self.sim.after(self.TICK, self.direct)
@@ -620,7 +622,7 @@ class _Staged(CoresSimulation):
 
 
 class _Emptied(_Staged):
-    """Removes two owners of a key, and isolates them at the instant at which the slot settles.
+    """Removes two owners of a key, and isolates them the moment the slot settles.
 
     current  a b c ── joint, known to all ──▶ settled ─┬─ c d e: get new writes
     next     c d e                                     └─ a b: still on the old ring, serve reads
@@ -644,7 +646,7 @@ class _Emptied(_Staged):
             self.act = 2
 
     def _act2(self, leader: int) -> None:
-        """Wait until the slot is joint and its next owners include neither of the two."""
+        """Wait until the slot is joint and its next replica set excludes both nodes."""
         after = _numbers(self._ring.state.next[self.slot])
         if after and not {*self.gone} & {*after}:
             self.act = 3
@@ -658,7 +660,7 @@ class _Emptied(_Staged):
             self.until_ns, self.act = self.sim.now + 3 * SECOND // 2, 4
 
     def _act3(self, leader: int) -> None:
-        """Do nothing: `_committed` sees when the slot settles."""
+        """Wait for `_committed` to see the slot settle."""
 
     def _act4(self, leader: int) -> None:
         """Add both as voters again, then start over."""
@@ -671,7 +673,7 @@ class _Emptied(_Staged):
 
 
 class _Bridged(_Staged):
-    """Lets a new owner reach only one old owner, which lacks the latest writes.
+    """Restricts a new owner to reaching one old owner, which lacks the latest writes.
 
     a b ── e ── c d      a and b acknowledge writes that c does not get
                          the leader e removes a; d replaces it and can reach only c
@@ -720,7 +722,7 @@ class _Bridged(_Staged):
                 self.until_ns, self.act = self.sim.now + 5 * SECOND, 2
 
     def _act2(self, leader: int) -> None:
-        """Add it as a voter again, then start over."""
+        """Add the removed node as a voter again, then start over."""
         if self.sim.now > self.until_ns:
             if self.part[0] not in self._inside(leader):
                 self._propose(leader, ConfigurationChange(add_voters=(node_id(self.part[0]),)))
@@ -745,17 +747,17 @@ def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outc
 
 
 def emptied(number: int) -> Outcome:
-    """Run former owners that do not know that their slot has new owners."""
+    """Keep former owners unaware that their slot has moved."""
     return _staged(number, _Emptied, random.Random(f"emptied/{number}"))
 
 
 def bridged(number: int) -> Outcome:
-    """Run new owners that can reach only an old owner without the latest writes."""
+    """Restrict a new owner to reaching one old owner that lacks the latest writes."""
     return _staged(number, _Bridged, random.Random(f"bridged/{number}"))
 
 
 def hasty(number: int) -> Outcome:
-    """Run frequent calls, many with timeouts shorter than the answer takes."""
+    """Make frequent calls, many of which time out before the response arrives."""
     config, plan = _moving(number, random.Random(f"hasty/{number}"))
     assert config.store is not None
     config.store.clients, config.store.call_ns = 1, 20 * MILLISECOND
@@ -763,7 +765,7 @@ def hasty(number: int) -> Outcome:
 
 
 def dozed(number: int) -> Outcome:
-    """Run nodes of which each is paused long enough to be declared dead."""
+    """Pause each node for long enough to be declared dead."""
     config, _ = draw(number, 3, 20, "node")
     config = _calm(config, timeout=0.5)
     gossip = GossipSettings(probe_interval=0.2, probe_timeout_max=0.1, gossip_interval=0.04)
@@ -775,7 +777,7 @@ def dozed(number: int) -> Outcome:
 
 
 def raced(number: int) -> Outcome:
-    """Run many clients that read and write one key while replies differ much in delay."""
+    """Have many clients read and write one key under highly variable latency."""
     config, _ = _moving(number, random.Random(f"raced/{number}"))
     assert config.store is not None
     config.store.clients, config.store.think_ns, config.store.wrong_ppm = 5, 10 * MILLISECOND, 0
@@ -784,7 +786,7 @@ def raced(number: int) -> Outcome:
 
 
 def _eventful(config: Config, *, keep_seconds: int = 3600) -> Config:
-    """Return a configuration with many events and without a store."""
+    """Enable a busy event workload and disable the KV store."""
     config.store = None
     config.events = Events(
         keys=4,
@@ -797,13 +799,13 @@ def _eventful(config: Config, *, keep_seconds: int = 3600) -> Config:
 
 
 def events(number: int) -> Outcome:
-    """Run the randomly drawn world of a seed in layer `cores` with a group of subscribers."""
+    """Run a random `cores` simulation with a consumer group."""
     config, plan = draw(number, 3, 20, "cores")
     return _cores(_eventful(config), plan)
 
 
 def forgotten_events(number: int) -> Outcome:
-    """Run nodes with different clocks that keep events for a few seconds."""
+    """Run nodes with skewed clocks and an event retention of a few seconds."""
     config, _ = draw(number, 3, 16, "node")
     config = _eventful(_calm(config, timeout=0.5), keep_seconds=4)
     plan = [Fault(5 * SECOND, "wall", {"node": node, "jump_ns": node * SECOND}) for node in (1, 2)]
@@ -811,7 +813,7 @@ def forgotten_events(number: int) -> Outcome:
 
 
 def stored_events(number: int) -> Outcome:
-    """Run a single node with a slow disk and many snapshots, and crash it again and again."""
+    """Repeatedly crash a single node that has a slow disk and snapshots often."""
     config, _ = draw(number, 1, 16, "node")
     config = _eventful(_calm(config, timeout=0.2), keep_seconds=24)
     config.sync_ns = 30 * MILLISECOND
@@ -826,7 +828,7 @@ def stored_events(number: int) -> Outcome:
 
 
 def logins(number: int) -> Outcome:
-    """Run nodes whose users log in and out. They crash, and continue from frequent snapshots."""
+    """Log users in and out while nodes crash and restore from frequent snapshots."""
     config, _ = draw(number, 3, 16, "node")
     config = _calm(config, timeout=0.5)
     config.store, config.logins_ns = None, 100 * MILLISECOND
@@ -875,7 +877,7 @@ def hung(number: int) -> Outcome:
 
 
 def _tested(number: int, invariant: str, test: Callable[[], None]) -> Outcome:
-    """Run a test as a world."""
+    """Run an ordinary test as a scenario."""
     try:
         test()
     except Exception as error:
@@ -890,19 +892,19 @@ def scanned(number: int) -> Outcome:
 
 
 def counted(number: int) -> Outcome:
-    """Increment counters from all nodes at the same time."""
+    """Increment counters from all nodes concurrently."""
     test = test_kv_operations.test_counters_and_conditional_writes_are_linearizable
     return _tested(number, "kv.counter", test)
 
 
 def evicted(number: int) -> Outcome:
-    """Evict values that one of their owners has missed."""
+    """Evict values that one of their replicas has missed."""
     test = test_kv_operations.test_an_evicted_value_is_not_replaced_by_an_older_one
     return _tested(number, "kv.evicted", test)
 
 
 def vanished(number: int) -> Outcome:
-    """Let most members of a cluster vanish at once."""
+    """Make most of the members disappear simultaneously."""
     return _tested(
         number,
         "discovery.guard",
@@ -913,6 +915,6 @@ def vanished(number: int) -> Outcome:
 
 
 def reported(number: int) -> Outcome:
-    """Let one caller fail to reach an instance that all others can use."""
+    """Cut one caller off from an instance that all others can reach."""
     test = test_routes.test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it
     return _tested(number, "router.reports", test)

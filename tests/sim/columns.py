@@ -1,6 +1,6 @@
-"""A log of the world's events in fixed columns, so that `diff` can compare two runs.
+"""A log of simulation events in fixed columns, so that `diff` can compare two runs.
 
- time [s]    event node boot source   what
+ seconds    event node boot source   what
 12.340171 00018233 n3   b2   raft     BecameLeader(term=7)
 """
 
@@ -20,7 +20,7 @@ class Columns:
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self.printed = False
-        """Print every line at once."""
+        """Whether to print each line as it is added."""
         self._lines: deque[tuple[int, int, str, int, str, object]] = deque(maxlen=KEPT)
 
     def add(self, node: str, boot: int, source: str, what: object) -> None:

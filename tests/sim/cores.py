@@ -1,7 +1,7 @@
-"""Layer `cores`: groups of members with the cores, drivers and storage code of a node, on a heap.
+"""The `cores` layer: the cores, drivers and storage code of a node, run on the event heap.
 
-There are no trio tasks and no sockets, so this layer is 10 to 50 times as fast as whole nodes.
-It explores deep protocol states and large groups. Layer `node` finds races between tasks.
+With no trio tasks or sockets, this layer is 10 to 50 times faster than full nodes, so it can
+explore deep protocol states and large groups. Races between tasks are left to the `node` layer.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ ELECTED_WITHIN, SERVED_WITHIN = 10, 20
 
 
 class CoresSimulation(Layer):
-    """One simulated world of layer `cores`."""
+    """One simulation run of the `cores` layer."""
 
     machines: Sequence[Host]
 
@@ -73,9 +73,9 @@ class CoresSimulation(Layer):
         self._membership = MembershipChecker(self.sim, config.gossip.reconnect_timeout)
         self._gone: list[NodeId] = []
         self._leaving: dict[int, Index] = {}
-        """By node: the entry that removes it from the group for good."""
+        """For each leaving node, the index of the entry that removes it."""
         self._left: dict[int, None] = {}
-        """Nodes that have learned of their removal; they never start again."""
+        """Nodes that have learned of their removal and are never restarted."""
         self._members: list[Member | None] = [None] * config.nodes
         self._agents: list[Agent | None] = [None] * config.nodes
         self._witness = Witness(self.sim, self._running_agents)
@@ -88,7 +88,7 @@ class CoresSimulation(Layer):
         self._checker = RaftChecker(self.sim, oracle, self._committed)
         self._calls: list[HeapCalls | None] = [None] * config.nodes
         self._store_drivers: dict[ReplicaOwner, HeapStoreDriver] = {}
-        """Of the running processes."""
+        """The store drivers of the running processes."""
         self._fake_membership: FakeMembership | None = None
         if config.store is not None and config.members < config.nodes:
             hosts = self.machines[: config.nodes]
@@ -105,7 +105,7 @@ class CoresSimulation(Layer):
     # The run.
 
     def run(self) -> None:
-        """Run to the end or to the first failure, which is then in `sim.failure`."""
+        """Run to completion or to the first failure, which is left in `sim.failure`."""
         config, sim = self.config, self.sim
         collecting = gc.isenabled()
         gc.disable()
@@ -140,14 +140,14 @@ class CoresSimulation(Layer):
         self._expect(ELECTED_WITHIN, self._one_leader)
         self._expect(SERVED_WITHIN, self._served)
         if self.config.members > self.config.nodes:
-            # One member outside the raft group dies for good: all others must notice.
+            # Permanently kill a member outside the Raft group. All others must detect it.
             last = len(self.machines) - 1
             self._gone.append(self.machines[last].id)
             self.crash(last, silent=True)
         self._gossip.settled_ns = self.sim.now + self._longest_suspicion()
 
     def _longest_suspicion(self) -> int:
-        """Return how long a suspicion from before the quiet tail may last [ns]."""
+        """Return how many nanoseconds a suspicion raised before the quiet tail may last."""
         gossip = self.config.gossip
         base = gossip.suspicion_factor * max(1.0, log10(len(self.machines))) * gossip.probe_interval
         return int((SUSPICION_CEILING_FACTOR * base + 4 * gossip.probe_interval) * SECOND)
@@ -157,12 +157,12 @@ class CoresSimulation(Layer):
         self.sim.after(SAMPLE_EVERY, self._sample)
 
     def _expect(self, timeouts: int, fulfilled: object) -> None:
-        """Call the check `fulfilled` after so many election timeouts; one may be extended."""
+        """Schedule a check after the given number of election timeouts, one possibly extended."""
         configured = self.config.raft.election_timeout_max
         rafts = [m.raft for m in self._members if m is not None and m.raft is not None]
         extended = max((raft.election_timeout for raft in rafts), default=0.0)
         wait = timeouts * configured + max(0.0, extended - configured)
-        # A faulty member may have caused leaps of the term, which are followed in steps.
+        # A faulty member may have made the term jump, and the others catch up in steps.
         terms = [raft.term for raft in rafts] or [Term(0)]
         wait += (max(terms) - min(terms)) // LEAP * LEAP_INTERVAL
         at = self.config.tail_ns + int(wait * SECOND)
@@ -172,7 +172,9 @@ class CoresSimulation(Layer):
     def _one_leader(self) -> None:
         leaders = [m for m in self._members if m is not None and m.is_leader()]
         if not leaders:
-            self.sim.fail("liveness", "leader", f"none {ELECTED_WITHIN} E after the last fault")
+            self.sim.fail(
+                "liveness", "leader", f"no leader after {ELECTED_WITHIN} election timeouts"
+            )
 
     def _served(self) -> None:
         since = self.config.tail_ns
@@ -181,7 +183,9 @@ class CoresSimulation(Layer):
             for o in self.history
         )
         if not served:
-            self.sim.fail("liveness", "service", f"nothing {SERVED_WITHIN} E after the faults")
+            self.sim.fail(
+                "liveness", "service", f"no operation served in {SERVED_WITHIN} election timeouts"
+            )
 
     def _final(self) -> None:
         self._witness.final(self.history)
@@ -198,14 +202,14 @@ class CoresSimulation(Layer):
             if number in self._left:
                 continue
             if member is None or member.raft is None:
-                self.sim.fail("liveness", "recovery", f"n{number} has not come back")
+                self.sim.fail("liveness", "recovery", f"n{number} has not recovered")
                 continue
             self._checker.final(member.host, member.machines)
             behind = self._settled - member.machines.applied
             if behind > 0 and member.host.id in voters:
                 raft = member.raft
                 detail = f"{raft.role} of term {raft.term}, commit {raft.commit}"
-                self.sim.fail("liveness", "views", f"{member.host.name} lacks {behind}: {detail}")
+                self.sim.fail("liveness", "views", f"{member.host.name} lags by {behind}: {detail}")
 
     def _final_calls(self) -> None:
         """Check that the store and calls work again on all nodes."""
@@ -298,7 +302,7 @@ class CoresSimulation(Layer):
         )
 
     def _announce_in_sync(self, host: Host, epoch: int) -> None:
-        """Announce to all nodes that all copies of a process are whole in a ring epoch."""
+        """Announce to all nodes that a process's replicas are in sync as of a ring epoch."""
         gossip = self._gossips[host.number]
         if self._fake_membership is not None:
             self._fake_membership.report_in_sync(host, epoch)
@@ -331,7 +335,7 @@ class CoresSimulation(Layer):
             self._membership.noted(machine.name, machine.boot, what)
 
     def restart(self, number: int) -> None:
-        """Restart a process that has ended by itself, as a supervisor does."""
+        """Restart a process that has exited on its own, as a supervisor would."""
         fault = Fault(self.sim.now, "crash", {"node": number, "for_ns": RESTART_AFTER})
         self.sim.after(0, lambda: self._restart(fault))
 
@@ -452,9 +456,9 @@ class CoresSimulation(Layer):
             consensus.transfer(node_id(to))
 
     def change(self, node: int, number: int) -> None:
-        """Let the leader change the configuration by one or several members.
+        """Have the leader add or demote one or more members.
 
-        A member that loses its vote becomes a learner, because it still needs the log.
+        A demoted voter becomes a learner, because it still needs the log.
         """
         member = self._members[node]
         if member is None or member.consensus is None:
@@ -481,7 +485,7 @@ class CoresSimulation(Layer):
             self.sim.sometimes("raft.change_proposed")
 
     def leave(self, node: int) -> None:
-        """Let the leader remove a member, which ends for good once it has learned of that."""
+        """Have the leader remove a member, which exits permanently once it finds out."""
         consensus = self._leading()
         if consensus is None:
             return

@@ -9,7 +9,7 @@ from microos.testing._sim.machine import SimulatedMachine
 
 
 def set_disk_fault(machine: SimulatedMachine, kind: str, on: bool) -> None:
-    """Begin or end a fault of the disk: `stall`, `full` or `sync_error`."""
+    """Turn a disk fault on or off: `stall`, `full` or `sync_error`."""
     if kind == "stall":
         machine.stalled = on
     elif kind == "full":
@@ -19,7 +19,7 @@ def set_disk_fault(machine: SimulatedMachine, kind: str, on: bool) -> None:
 
 
 def crash_disk(machine: SimulatedMachine, chance: Random) -> None:
-    """Let the process lose its files; half of the time the machine loses power, too."""
+    """Simulate a process crash on the disk. Half of the time, the machine also loses power."""
     machine.sync_fails = False
     if machine.fsync_failed or chance.random() < 0.5:
         machine.memory_disk.crash(chance)
@@ -28,7 +28,7 @@ def crash_disk(machine: SimulatedMachine, chance: Random) -> None:
 
 
 def corrupt(disk: MemoryDisk, name: str, offset: int, byte: int) -> None:
-    """Change one byte of a file, both the durable and the visible copy."""
+    """Overwrite one byte of a file, both on disk and in the page cache."""
     inode = disk._names[name]
     for data in (inode.durable, inode.seen):
         if offset < len(data):

@@ -1,4 +1,4 @@
-"""A small world of echo servers with packet loss, pauses and crashes."""
+"""A small simulation of echo servers under packet loss, pauses and crashes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LENGTH = 20 * SECOND
 
 
 class EchoSimulation:
-    """Five nodes ping each other by datagrams and streams for 20 virtual seconds."""
+    """Five nodes that ping each other over UDP and TCP for 20 virtual seconds."""
 
     def __init__(self, seed: int) -> None:
         self.sim = Simulation(seed)

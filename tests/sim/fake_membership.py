@@ -1,8 +1,8 @@
-"""A failure detector for worlds of layer `cores` that run without gossip: late and unreliable.
+"""A slow, unreliable failure detector for `cores` runs that don't use gossip.
 
-Every node checks every other node four times a second. An unreachable node becomes `suspect`,
-then `dead`. With a small probability a node that is alive is reported `dead`. This stops in the
-quiet tail. A restart is noticed at the next check.
+Every node checks every other node four times a second. An unreachable node becomes `suspect` and
+then `dead`, and a restart is detected at the next check. Until the quiet tail, a live node is also
+occasionally reported `dead`.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ class _Belief:
 
 
 class FakeMembership:
-    """The state of every node as every other node sees it.
+    """Each node's view of every other node.
 
     Args:
-        store: How late and how wrong the failure detector is.
-        tail_ns: Begin of the quiet tail. From then on, no live node is reported dead [ns].
+        store: Determines the detection delay and the false positive rate.
+        tail_ns: Start of the quiet tail, after which there are no false positives.
     """
 
     def __init__(self, sim: Simulation, hosts: Sequence[Host], store: Store, tail_ns: int) -> None:
@@ -47,7 +47,7 @@ class FakeMembership:
         self._chance = sim.random("membership")
         self._beliefs: dict[tuple[int, int], _Belief] = {}
         self._whole: dict[BootId, int] = {}
-        """The latest ring epoch in which each process reported complete copies."""
+        """The latest ring epoch for which each process reported its replicas in sync."""
         sim.after(CHECK_EVERY, self._check_all)
 
     def forget(self, number: int) -> None:
@@ -57,7 +57,7 @@ class FakeMembership:
             self._check(self._hosts[number], other)
 
     def report_in_sync(self, host: Host, epoch: int) -> None:
-        """Record that a node's copies are complete. Other nodes learn it at their next check."""
+        """Record that a node's replicas are in sync. Others see this at their next check."""
         self._whole[host.boot_id] = epoch
 
     def views(self, number: int) -> tuple[RingMemberView, ...]:

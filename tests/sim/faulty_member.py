@@ -1,12 +1,12 @@
-"""A member that takes part as usual, and also sends well-formed nonsense.
+"""A member that participates normally but also sends well-formed, random messages.
 
-It sends any Raft, gossip, store or other message, with any numbers, in any order, to any node. It
-also gives wrong answers. The others must stay alive and keep their promises. `docs/security.md`
-names the promises that depend on each member. So this member never
+It sends arbitrary Raft, gossip, KV and other messages to any node in any order, and returns
+incorrect responses. The other members must stay up and uphold their guarantees. Some guarantees
+rely on every member, as `docs/security.md` explains, so this member never
 
-- promises something to the Raft group that its log does not contain, or claims to lead the group;
-- writes to the keys, documents, locks and sessions of the workload;
-- confirms a request of the store that it has not carried out.
+- acknowledges Raft entries that its log does not contain, or claims to be the leader;
+- writes to the workload's keys, documents, locks or sessions;
+- acknowledges a KV request that it has not carried out.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ NAMES = (b"nonsense\0k", b"nonsense\0l", b"nonsense\0m")
 """Keys that the workload does not use."""
 
 UNKNOWN_ID = 1 << 40
-"""Calls of the workload have lower ids. Their answers belong to this member itself."""
+"""The workload's calls have lower IDs, and only the real member may respond to those."""
 
 CHANNELS: dict[Channel, Any] = {
     Channel.GOSSIP: LinkMessage,
@@ -75,17 +75,17 @@ NO_PROMISES: dict[str, Callable[[], Any]] = {
     "renewed": lambda: (),
     "ended": lambda: (),
 }
-"""The fields by which a member of the Raft group promises something, or ends sessions."""
+"""Harmless values for the fields with which a member makes commitments or ends sessions."""
 
 
 class FaultyMember:
-    """Sends nonsense in the name of one process.
+    """Sends random messages on behalf of one process.
 
     Args:
         others: The other nodes.
-        send: Sends a frame of a channel to a node.
-        raft, core: Its own parts of the cluster, if it has them. They provide plausible numbers.
-        slot: A slot with keys of the workload.
+        send: Sends a frame to a node on the given channel.
+        raft, core: The process's own cores, if any, as a source of plausible numbers.
+        slot: A slot that contains some of the workload's keys.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class FaultyMember:
         slot: int,
     ) -> None:
         self.is_active = True
-        """Whether it also gives wrong answers."""
+        """Whether the member currently returns incorrect responses too."""
         self._random = rng
         self._others = others
         self._send = send
@@ -146,32 +146,32 @@ class FaultyMember:
             self._send(to, channel, pack_for_epoch(1, body) if channel is Channel.RAFT else body)
 
     def _endpoints(self) -> list[str]:
-        """Return the endpoints of microos itself."""
+        """Return the internal microos endpoints."""
         assert self._calls is not None
         known = [*self._calls._inline, *self._calls._handlers]
         return [endpoint for endpoint in known if endpoint.startswith("microos.")]
 
     def _wrong(self, answer: InlineHandler) -> InlineHandler:
-        """Return a handler that answers with another kind of message at times."""
+        """Wrap a handler so that it sometimes responds with the wrong type of message."""
 
         def answer_wrongly(body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
             right = answer(body, sender, later)
             if right is None or not self.is_active or self._random.random() < 0.7:
                 return right
             wrong = encode(self._about_store.of(AnyRingResponse))
-            # The second byte is the kind. An answer of the right kind could confirm a write that
-            # did not happen.
+            # The second byte is the message type. A response of the right type could acknowledge a
+            # write that never happened.
             return right if wrong[1:2] == right[1:2] else wrong
 
         return answer_wrongly
 
-    # Contents of messages.
+    # Message contents.
 
     def _body(self) -> bytes:
         return encode(self._about_store.of(self._random.choice(BODIES)))
 
     def _command(self) -> bytes:
-        """Return a command without a session. Members propose those of the leader as well."""
+        """Return a sessionless command, including those that only the leader should propose."""
         body = encode(self._nonsense.of(SystemCommand))
         return encode(LogCommand(self._random.randrange(7), 0, self._nonsense.number(), 0, body))
 
@@ -196,4 +196,4 @@ class FaultyMember:
 
 
 def _ignore(outcome: object) -> None:
-    """Do nothing with an answer."""
+    """Discard a response."""

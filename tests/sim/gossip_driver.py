@@ -1,9 +1,9 @@
-"""Runs `_cluster/membership/driver.py` on the event heap, as one member of layer `cores`.
+"""Runs `_cluster/membership/driver.py` on the event heap, for one member of the `cores` layer.
 
-Datagrams travel through the simulated network. A link delivers frames in order or not at all,
-and both sides learn of its loss. A dial is answered as a kernel would answer it: accepted,
-refused if the process has ended, timed out if the machine is gone, the network is cut, or the
-process is paused.
+Datagrams travel through the simulated network. A link delivers frames in order or not at all, and
+both sides are notified when it is lost. Dials behave as they would with a real kernel: they are
+refused if the process has exited, and time out if the machine is down, the network is partitioned
+or the process is paused.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ LINK = b"L"
 PORT = 7946
 SEEDS = 3
 CLUSTER = 1
-"""Stands for the hash of the cluster's id."""
+"""A stand-in for the hash of the cluster ID."""
 
 
 def address_of(number: int) -> Address:
-    """Return the address on which the host of that number listens."""
+    """Return the address that the given host listens on."""
     return Address(f"10.0.{number // 250}.{number % 250 + 1}", PORT)
 
 
 class Group(Protocol):
-    """The other members, as one member reaches them."""
+    """How a member looks up its peers."""
 
     def gossip_at(self, address: Address) -> SimGossipDriver | None: ...
     def gossip_of(self, node_id: NodeId) -> SimGossipDriver | None: ...
@@ -45,7 +45,7 @@ class Group(Protocol):
 
 
 class SimGossipDriver(GossipDriver):
-    """One boot of one member."""
+    """The gossip driver of one process."""
 
     def __init__(self, host: Host, group: Group, settings: GossipSettings) -> None:
         self.host = host
@@ -75,7 +75,7 @@ class SimGossipDriver(GossipDriver):
         self._linked: dict[NodeId, SimGossipDriver] = {}
         """Processes to which a link is open."""
         self._arrivals: dict[NodeId, int] = {}
-        """By node: when the last frame sent to it arrives [ns]."""
+        """Arrival time in nanoseconds of the last frame sent to each node."""
         self._gate = host.gate
         self._nursery = HeapNursery(  # type: ignore[assignment]
             host.sim, alive=self.is_alive, gate=host.gate, failed=host.failed
@@ -110,14 +110,14 @@ class SimGossipDriver(GossipDriver):
             self.turn()
 
     def end(self, *, silent: bool) -> None:
-        """The process has ended: its kernel resets its links, unless the machine is gone too."""
+        """Reset the links of an exited process as its kernel would, unless the machine is down."""
         for other in list(self._linked.values()):
             delays = None if silent else self.host.distance(other.host.id)
             if delays is not None:
                 other.lose_link(self, delays[0])
 
     def lose_link(self, other: SimGossipDriver, delay: int) -> None:
-        """Learn in `delay` that the link to a process is gone [ns]."""
+        """Report the link to `other` as lost after `delay` nanoseconds."""
         node = other.host.id
 
         def lost() -> None:
@@ -135,7 +135,7 @@ class SimGossipDriver(GossipDriver):
             self.host.send(there.host.id, GOSSIP + data)
 
     def _send_frame(self, node_id: NodeId, channel: Channel, body: bytes) -> None:
-        """Send a frame over the link, opening one on demand; lost with the link."""
+        """Send a frame, opening a link on demand. The frame is lost if the link is."""
         other = self._group.gossip_of(node_id)
         delays = self.host.distance(node_id)
         if other is None or delays is None:
@@ -173,5 +173,5 @@ class SimGossipDriver(GossipDriver):
 
 
 def _fail(source: str, error: Exception) -> None:
-    """Let the world fail by an exception that a node would only report."""
+    """Fail the run on an error that a real node would only log."""
     raise error

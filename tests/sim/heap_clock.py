@@ -11,7 +11,7 @@ from tests.sim.heap_coroutine import Delay
 
 
 class HeapClock(NodeClock):
-    """`microos._base.clock.Clock` for coroutines of a `HeapNursery`; without `timeout_at`."""
+    """A `microos._base.clock.Clock` for `HeapNursery` coroutines. It has no `timeout_at`."""
 
     def __init__(self, machine_clock: MachineClock, gate: Gate) -> None:
         super().__init__(machine_clock, gate)

@@ -1,9 +1,9 @@
-"""Coroutines on the simulator's event heap: storage code and drivers without trio.
+"""Runs storage code and drivers as coroutines on the simulator's event heap, without trio.
 
-The log and the snapshots wait for nothing but the disk, and the memory disk waits only in its
-`before` hook. So in layer `cores` the hook yields how long the operation takes, and the heap
-resumes the coroutine then. Recovery and writes are those of a node, and a crash may come
-between any two operations, at a tenth of trio's cost.
+The log and snapshot code only ever awaits the disk, and the in-memory disk only awaits its `before`
+hook. In the `cores` layer, that hook yields the duration of the operation, and the heap resumes the
+coroutine once it has elapsed. This exercises the production recovery and write paths, with a crash
+possible between any two operations, at a tenth of the cost of trio.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from microos.testing._sim.simulation import Simulation
 
 
 class Delay:
-    """`await Delay(ns)`: continue after so many nanoseconds."""
+    """An awaitable that suspends the coroutine for `ns` nanoseconds."""
 
     def __init__(self, ns: int) -> None:
         self._ns = ns
@@ -28,9 +28,9 @@ class Delay:
 
 
 class Parked:
-    """`await parked`: continue when `resume` is called, and return its argument.
+    """A one-shot future: awaiting it returns the value passed to `resume`.
 
-    Only the first call of `resume` counts. It may come before the `await`.
+    Only the first call to `resume` counts, and it may precede the `await`.
     """
 
     def __init__(self) -> None:
@@ -51,11 +51,11 @@ class Parked:
 
 
 class HeapNursery:
-    """In place of a `trio.Nursery`: run each coroutine to its end, or while `alive()`.
+    """A stand-in for `trio.Nursery` that runs coroutines for as long as `alive()` is true.
 
     Args:
-        gate: Of the process: its wake-ups pass here.
-        failed: Receives an exception that leaves a coroutine.
+        gate: The process's gate, through which all wakeups pass.
+        failed: Called with any exception that escapes a coroutine.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class HeapNursery:
     def start_soon(
         self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object
     ) -> None:
-        """Run `work` up to its first delay now."""
+        """Run `work` immediately, up to its first suspension."""
         self._step(work(*arguments))
 
     def _step(self, work: Coroutine[Any, Any, None]) -> None:
@@ -91,7 +91,7 @@ class HeapNursery:
         if isinstance(delay, Parked):
             delay.on_resume = lambda: self._step_after(0, work)
         else:
-            assert isinstance(delay, int), f"expected a delay of the disk, found {delay!r}"
+            assert isinstance(delay, int), f"expected a disk delay, got {delay!r}"
             self._step_after(delay, work)
 
     def _step_after(self, delay: int, work: Coroutine[Any, Any, None]) -> None:
@@ -99,7 +99,7 @@ class HeapNursery:
 
 
 class HeapLock:
-    """In place of a `trio.Lock`, for coroutines on the heap: first come, first served."""
+    """A FIFO stand-in for `trio.Lock`, for coroutines on the event heap."""
 
     def __init__(self) -> None:
         self._held = False

@@ -1,4 +1,4 @@
-"""One machine of layer `cores`: its clock and disk, which outlive its processes."""
+"""A machine in the `cores` layer, with a clock and a disk that outlive its processes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def node_name(id: NodeId) -> str:
 
 
 class Surroundings(Protocol):
-    """The cluster, as a host sees it."""
+    """The interface through which a host uses the cluster."""
 
     sim: Simulation
     network: SimulatedNetwork
@@ -50,7 +50,7 @@ class Surroundings(Protocol):
 
 
 class Host(SimulatedMachine):
-    """A machine of layer `cores`."""
+    """A machine of the `cores` layer."""
 
     def __init__(self, cluster: Surroundings, number: int, machine_clock: MachineClock) -> None:
         super().__init__(cluster.sim, number, machine_clock)
@@ -59,11 +59,11 @@ class Host(SimulatedMachine):
         self.memory_disk.before = self._before
         self.clock: HeapClock
         self.runtime: Runtime
-        """Both belong to the current process."""
+        """The clock and the runtime belong to the current process."""
         self.silent = False
-        """Whether the whole machine is gone, so that connections to it are not refused."""
+        """Whether the machine is down, so that connections time out instead of being refused."""
         self.remembered: object = None
-        """The member file of gossip, for the next boot."""
+        """The gossip member file, kept for the next boot."""
         self._crash_chance = self.sim.random(f"{self.name}/crash")
 
     # Processes.
@@ -87,7 +87,7 @@ class Host(SimulatedMachine):
         self.note("process", "Started")
 
     def crash(self, *, silent: bool = False) -> None:
-        """End the process."""
+        """Kill the process."""
         self.silent = silent
         self.note("process", "Crashed")
         self.gate.kill()
@@ -98,11 +98,11 @@ class Host(SimulatedMachine):
 
     @property
     def boot_id(self) -> BootId:
-        """The boot id of the process that runs here, or ran last."""
+        """The boot ID of the current or most recent process."""
         return BootId(self.number + 1 << 32 | self.boot)
 
     def random(self, consumer: str) -> Random:
-        """Return the random stream of one consumer of this boot."""
+        """Return this boot's random number generator for `consumer`."""
         return self.sim.random(f"{self.name}/{self.boot}/{consumer}")
 
     # For processes.
@@ -119,11 +119,11 @@ class Host(SimulatedMachine):
             if copy is data:
                 self.sim.after(delay, lambda: cluster.deliver(node_id, data, self.id))
             else:
-                self.sim.sometimes("net.checksum")  # A frame with a flipped bit is no frame.
+                self.sim.sometimes("net.checksum")  # A corrupted frame fails its checksum.
         return True
 
     def distance(self, node_id: NodeId) -> tuple[int, int] | None:
-        """Return the latency there and back [ns], or None if the network is cut."""
+        """Return the outbound and return latency in nanoseconds, or None if partitioned."""
         there = self.cluster.network.segment(self.name, node_name(node_id))
         back = self.cluster.network.segment(node_name(node_id), self.name)
         return None if there is None or back is None else (there, back)
@@ -133,7 +133,7 @@ class Host(SimulatedMachine):
         self.cluster.trigger(self.number, point)
 
     def failed(self, error: Exception) -> None:
-        """Let the world fail by an exception of the process."""
+        """Fail the run with an exception raised by the process."""
         text = "".join(traceback.format_exception(error))
         self.sim.fail("exception", f"{self.name}.{type(error).__name__}", text)
 

@@ -1,9 +1,9 @@
-"""The ranges from which the settings of a simulated cluster are drawn.
+"""The ranges from which a simulated cluster's settings are drawn.
 
-Default settings hide bugs. With 64 entries per append, the simulator does not find the problem of
-figure 8 in the Raft paper. With one entry per append, it finds it in minutes. So most settings
-keep their default with probability ½ and are drawn otherwise. `tests/sim/test_swarm.py` lists all
-other settings, each with the reason why it is not drawn.
+Default settings hide bugs. With 64 entries per append, the simulator doesn't find the problem in
+figure 8 of the Raft paper; with one entry per append, it finds it within minutes. Most settings are
+therefore randomized half of the time. `tests/sim/test_swarm.py` lists the exceptions and the reason
+for each.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from microos.testing._sim.simulation import MILLISECOND, SECOND
 
 
 def draw_raft(chance: Random, tail: int) -> RaftSettings:
-    """Return Raft settings whose liveness bounds fit into a quiet tail of `tail` [ns]."""
+    """Return Raft settings whose liveness bounds fit in a quiet tail of `tail` nanoseconds."""
     longest = min(SECOND, tail // 25)
     timeout = log_uniform(chance.getrandbits(64), 120 * MILLISECOND, longest) / SECOND
     drawn = RaftSettings(
@@ -39,7 +39,7 @@ def draw_raft(chance: Random, tail: int) -> RaftSettings:
 
 
 def draw_gossip(chance: Random, tail: int) -> GossipSettings:
-    """Return gossip settings whose detection bounds fit into a quiet tail of `tail` [ns]."""
+    """Return gossip settings whose detection bounds fit in a quiet tail of `tail` nanoseconds."""
     interval = log_uniform(chance.getrandbits(64), 100 * MILLISECOND, tail // 50) / SECOND
     drawn = GossipSettings(
         probe_interval=interval,
@@ -61,7 +61,7 @@ def draw_gossip(chance: Random, tail: int) -> GossipSettings:
 
 
 def draw_ring(chance: Random) -> RingSettings:
-    """Return ring settings that lead to several ring epochs within a world."""
+    """Return ring settings that lead to several ring epochs within a run."""
     window = chance.choice((0.1, 0.3, 0.5))
     return RingSettings(
         batch_window=window,
@@ -78,7 +78,7 @@ def draw_kv(chance: Random) -> KvSettings:
         timeout=grace / 2,
         compare_interval=interval,
         drop_grace=grace,
-        # Late messages must meet a tombstone in some worlds, and a purged one in others.
+        # Late messages should find a tombstone in some runs, and find it purged in others.
         tombstone_window=0.1 if interval < 1.0 else 3600.0,
     )
 
@@ -91,7 +91,7 @@ def _some(chance: Random, **choices: tuple[int, ...]) -> dict[str, Any]:
 def log_uniform(bits: int, low: int, high: int) -> int:
     """Map 64 random bits to an integer from `low` to `high`, log-uniformly distributed."""
     assert 0 < low <= high
-    # Approximation in integers: a uniform choice of the octave, then a uniform value within it.
+    # Approximate with integers: pick an octave uniformly, then a uniform value within it.
     octaves = (high // low).bit_length()
     octave = (bits >> 32) * octaves >> 32
     base = low << octave

@@ -1,4 +1,4 @@
-"""The part that both layers share: a cluster of machines, to which the faults of a plan happen."""
+"""The base class of the simulation layers: a cluster of machines subjected to a fault plan."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ DEATH_WITHIN = 5
 
 RESTART_AFTER = SECOND
 SERVED_AT_THE_END = 3 * SECOND // 2
-"""For so long before the clients stop, every store operation and call must succeed [ns]."""
+"""In the last this many nanoseconds of the workload, every KV operation and call must succeed."""
 
 
 class Layer:
-    """One simulated world."""
+    """One simulation run."""
 
     machines: Sequence[SimulatedMachine]
 
@@ -43,25 +43,25 @@ class Layer:
         self.faults: list[Fault] = []
         """All faults applied so far, including triggered ones. This list is a valid plan."""
         self.history: list[Any] = []
-        """The operations of the users of config and locks; each layer has its own type."""
+        """The history of config and lock operations. The element type depends on the layer."""
         self._plan = plan
         self.is_operated = any(fault.kind in ("operator", "rollout") for fault in plan)
-        """An operator stops and starts the nodes, and no process ends otherwise."""
+        """Whether nodes are only ever stopped and started by an operator."""
         self._trigger_chance = self.sim.random("triggers")
         self._nonsense_chance = self.sim.random("nonsense")
         self._faulty: dict[tuple[int, int], FaultyMember] = {}
-        """By node and boot."""
+        """The faulty members, by node and boot."""
         self.call_checker = CallChecker(self.sim)
         self.kv: KvChecker | None = None
         if config.store is not None:
             self.kv = KvChecker(self.sim, keys_of(config.store), self._store_cores)
         self.stop_ns = config.end_ns - min(3 * SECOND, (config.end_ns - config.tail_ns) // 3)
-        """When the clients stop [ns]."""
+        """When the clients stop."""
         self._settled = Index(0)
         """The last index that every member must have applied at the end."""
 
     def run(self) -> None:
-        """Run to the end or to the first failure, which is then in `sim.failure`."""
+        """Run to completion or to the first failure, which is left in `sim.failure`."""
         raise NotImplementedError
 
     def _store_cores(self) -> Mapping[ReplicaOwner, StoreCore]:
@@ -69,14 +69,14 @@ class Layer:
         raise NotImplementedError
 
     def _schedule(self) -> None:
-        """Schedule the faults of the plan and the end of all faults."""
+        """Schedule the planned faults and the start of the quiet tail."""
         self.plan(self._plan)
         self.sim.at(self.config.tail_ns, self._calm, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
         self.sim.at(self.config.end_ns - travel, self._settle)
 
     def _settle(self) -> None:
-        """Note the last committed index at a time when every member must still apply it."""
+        """Record the commit index while every member still has time to apply it."""
         raise NotImplementedError
 
     def operations(self) -> int:
@@ -85,14 +85,14 @@ class Layer:
         return len(self.history) + asked + len(self.call_checker.history)
 
     def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
-        """Record an observation of the current process of a machine."""
+        """Record a diagnostic event from a machine's current process."""
         self.columns.add(machine.name, machine.boot, source, what)
         kind = what.partition(" ")[0] if isinstance(what, str) else type(what).__name__
         self.sim.sometimes(f"{source}.{kind}")
         self.sim.trace("note", machine.name, f"{source}.{kind}")
 
     def _calm(self) -> None:
-        """Begin the quiet tail: end all faults and start all nodes."""
+        """Enter the quiet tail: clear all faults and start all nodes."""
         timeout = int(self.config.raft.election_timeout_max * SECOND)
         self.network.calm(tail_fault_profile(timeout))
         self.config = calmed(self.config, timeout)
@@ -105,12 +105,12 @@ class Layer:
         self.columns.add("-", 0, "fault", "quiet tail")
 
     def _final_store(self, nodes: Sequence[str], undisturbed_ns: Mapping[str, float]) -> None:
-        """Check that the store and calls work again.
+        """Check that the KV store and calls have recovered.
 
         Args:
             nodes: Names of the nodes that have not left.
-            undisturbed_ns: Running processes (node and boot), and the end of the last fault of
-                each [ns]. Their operations must have ended in time.
+            undisturbed_ns: Maps each running process (node and boot) to the end of its last fault.
+                Its operations must have met their deadlines.
         """
         if self.kv is not None:
             since = self.stop_ns - SERVED_AT_THE_END
@@ -118,67 +118,69 @@ class Layer:
             self.kv.final(since, nodes)
             self.call_checker.final(since, undisturbed_ns)
 
-    # What faults do to nodes.
+    # The effects of faults on nodes.
 
     def leader(self) -> int | None:
-        """Return the Raft leader of the highest term."""
+        """Return the Raft leader with the highest term."""
         raise NotImplementedError
 
     def start(self, node: int) -> None:
-        """Start the next process of a node, unless one runs or the node has left for good."""
+        """Start a node, unless it is already running or has left permanently."""
         raise NotImplementedError
 
     def crash(self, node: int, *, silent: bool) -> None:
-        """End the process of a node; if `silent`, its machine fails, too."""
+        """Kill a node's process and, if `silent`, its machine too."""
         raise NotImplementedError
 
     def transfer(self, to: int) -> None:
-        """Let the leader hand its leadership to a node."""
+        """Transfer leadership to a node."""
         raise NotImplementedError
 
     def leave(self, node: int) -> None:
-        """Let a node leave the cluster for good."""
+        """Make a node leave the cluster permanently."""
         raise NotImplementedError
 
     def stop(self, node: int) -> None:
-        """Stop a node in order. Only layer `node` can do that."""
+        """Stop a node gracefully (`node` layer only)."""
 
     def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:
-        """Break one link of a node, and return what repairs it. Only layer `node` can do that."""
+        """Break one of a node's links and return a function that repairs it (`node` layer only)."""
         return None
 
     def hang(self, node: int) -> Callable[[], None] | None:
-        """Block an application's event loop; return what resumes it. Only layer `node` has any."""
+        """Block an application's event loop and return its resume function (`node` layer only)."""
         return None
 
     def operate(self, number: int) -> None:
-        """Let an operator work on the nodes until the quiet tail. Only layer `node` can do that.
+        """Run a simulated operator until the quiet tail (`node` layer only).
 
         Args:
-            number: Determines what the operator does.
+            number: Seeds the operator's decisions.
         """
 
     def roll_out(self, number: int) -> None:
-        """Replace every node, gated only by readiness. Only layer `node` can do that.
+        """Replace every node, gated only by readiness (`node` layer only).
 
         Args:
-            number: Determines the order and the manner of the replacements.
+            number: Seeds the order and manner of the replacements.
         """
 
     def change(self, node: int, number: int) -> None:
-        """Change the configuration. In layer `node`, only the autopilot does that."""
+        """Change the Raft configuration. The `node` layer leaves this to the autopilot."""
 
     def faulty_member(self, node: int) -> FaultyMember | None:
-        """Return what sends nonsense in the name of a node's process.
+        """Create a `FaultyMember` for a node's current process.
 
-        None if it is starting, or no other node is running.
+        Returns None if the node is still starting, or no other node is running.
         """
         return None
 
     # Faults.
 
     def _speak(self, machine: SimulatedMachine, pause: int, until: int) -> None:
-        """Let a process send nonsense now and then, until a time [ns]."""
+        """Have a process send random messages every `pause` nanoseconds on average until
+        `until`.
+        """
         key = machine.number, machine.boot
         if machine.running and key not in self._faulty:
             made = self.faulty_member(machine.number)
@@ -194,7 +196,7 @@ class Layer:
             self.sim.at(min(later, until), lambda: self._speak(machine, pause, until))
 
     def trigger(self, node: int, point: str) -> None:
-        """Crash a node with a small probability, shortly after this critical step."""
+        """With a small probability, crash a node shortly after this critical step."""
         ppm = self.config.triggers_ppm
         if ppm and self._trigger_chance.randrange(1_000_000) < ppm:
             later = self._trigger_chance.randrange(DEATH_WITHIN * self.config.sync_ns)
@@ -209,7 +211,7 @@ class Layer:
             self.sim.at(fault.at_ns, lambda fault=fault: self._apply(fault), FAULT)  # type: ignore[misc]
 
     def _apply(self, fault: Fault) -> None:
-        """Begin a fault now and schedule its end. None begins in the quiet tail."""
+        """Inject a fault and schedule its end. No fault starts during the quiet tail."""
         if self.sim.now >= self.network.horizon:
             return
         self.faults.append(fault)
@@ -221,7 +223,7 @@ class Layer:
             self.sim.at(self.sim.now + fault.number("for_ns"), undo, FAULT)
 
     def _begin(self, fault: Fault) -> Callable[[], None] | None:
-        """Begin a fault; return the function that ends it."""
+        """Inject a fault and return the function that undoes it."""
         node = fault.number("node")
         if node == LEADER:
             found = self.leader()
@@ -270,7 +272,7 @@ class Layer:
                 return lambda: set_disk_fault(machine, fault.kind, False)
             case "sync_error":
                 set_disk_fault(machine, fault.kind, True)
-            case "nonsense":
+            case "fuzz":
                 machine.is_faulty = True
                 until = min(self.network.horizon, self.sim.now + fault.number("for_ns"))
                 self._speak(machine, fault.number("pause_ns"), until)
@@ -285,7 +287,7 @@ class Layer:
             case "change":
                 self.change(node, fault.number("number"))
             case _:
-                raise ValueError(f"expected a known kind of fault, found {fault.kind!r}")
+                raise ValueError(f"expected a known kind of fault, got {fault.kind!r}")
         return None
 
     def _between(self, side: Sequence[int]) -> list[tuple[int, int]]:

@@ -1,8 +1,8 @@
-"""Runs `_cluster/consensus/driver.py` on the event heap, as one Raft member of layer `cores`.
+"""Runs `_cluster/consensus/driver.py` on the event heap, for one member of the `cores` layer.
 
-The log, its recovery and its snapshots are those of a node, too. This module schedules turns
-and coroutines, and carries snapshots. The checker sees everything that the core hands out
-and that the machines apply.
+The log, recovery and snapshots are production code as well. This module only schedules turns and
+coroutines and transfers snapshots. The checker observes every effect that the core emits and every
+entry that the state machines apply.
 """
 
 from __future__ import annotations
@@ -59,15 +59,15 @@ EPOCH = 1
 TRANSFER_TIMEOUT = SECOND
 RAFT = b"R"
 ANNOUNCE_AFTER = 50e-6
-"""Time in which entries can bring followers the commit index that a message would bring [s]."""
+"""Seconds to wait for an append to piggyback the commit index on, before sending it separately."""
 
 
 class Member:
-    """One boot of one member.
+    """The Raft member of one process.
 
     Args:
-        first_mark: The snapshot that all logs begin with.
-        ring: The machine of the ring.
+        first_mark: The snapshot that every log starts from.
+        ring: The ring state machine.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Member:
         self.consensus: HeapConsensus | None = None
         """None until the log is open."""
         self.on_event: Callable[[int, object], None] = _ignore
-        """Called with (machine, event) for each event of the machines."""
+        """Called with (machine, event) for each event that a state machine emits."""
         self.failed = False
         self._sim = host.sim
         self._checker = checker
@@ -98,7 +98,7 @@ class Member:
         )
         self.nursery.start_soon(self._start)
 
-    # Start.
+    # Startup.
 
     async def _start(self) -> None:
         """Open the log, once the disk has room for it."""
@@ -174,18 +174,18 @@ class Member:
     # Input.
 
     def receive(self, body: bytes, sender: NodeId) -> None:
-        """Handle one message of another member."""
+        """Handle a message from another member."""
         if self.consensus is not None:
             self.consensus.inbox.receive(body, sender)
 
     def arrived(self, data: bytes, message: InstallSnapshot, sender: NodeId) -> None:
-        """Handle a complete snapshot."""
+        """Handle a fully received snapshot."""
         mark, chunks = decode_snapshot(data)
         assert mark == message.mark and self.consensus is not None
         self.consensus.arrived(ReceivedSnapshot(message, sender, chunks))
 
     def soon(self) -> None:
-        """Take a turn soon."""
+        """Schedule a turn."""
         if not self._is_turn_due and self.consensus is not None:
             self._is_turn_due = True
             self._sim.after(self._config.turn_ns, lambda: self.host.gate(self._turn))
@@ -198,7 +198,7 @@ class Member:
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader that this member follows; None if it knows of none."""
+        """The leader that this member follows, or None if unknown."""
         return None if self.raft is None else self.raft.leader
 
     # One turn.
@@ -221,10 +221,10 @@ class Member:
             return inf
         return self.consensus.deadline
 
-    # What the checker sees.
+    # Hooks for the checker.
 
     def taken(self, raft: Raft, effects: RaftEffects) -> None:
-        """Look at the effects of a turn before they are carried out."""
+        """Inspect the effects of a turn before they are carried out."""
         for note in effects.notes:
             self.host.note("raft", note)
             self._checker.noted(self.host, raft, note)
@@ -240,11 +240,11 @@ class Member:
         self._checker.applied(self.host, self.machines, entry, done)
 
     def restored(self) -> None:
-        if self.raft is not None:  # Else reported at the end of `_open`.
+        if self.raft is not None:  # Otherwise `_open` reports it when it finishes.
             self._checker.restored(self.host, self.machines)
 
     def _watched(self, wal: WriteAheadLog) -> WriteAheadLog:
-        """Let the log tell the checker which batches are durable."""
+        """Wrap the log so that it reports durable batches to the checker."""
         write = wal.write
 
         async def watched(batches: Sequence[PersistBatch]) -> None:
@@ -262,7 +262,7 @@ class Member:
         return self.host.send(node_id, RAFT + body)
 
     async def _send_snapshot(self, node_id: NodeId, message: InstallSnapshot) -> bool:
-        """Send the data of a snapshot, then the message; return whether they arrived."""
+        """Send a snapshot followed by its message, and return whether they arrived."""
         self.host.trigger("sent")
         try:
             data = await read_snapshot_bytes(self.host.runtime.disk, message.mark)
@@ -279,7 +279,7 @@ class Member:
         return arrived
 
     def _failed(self, error: Exception) -> None:
-        """End this member after a failed write or sync. Its supervisor restarts it."""
+        """Terminate this member after a failed write or sync, and have it restarted."""
         if isinstance(error, StorageError) and error.reason == "full" and self.raft is None:
             self._sim.sometimes("storage.full_at_start")
         elif isinstance(error, StorageError | OSError) and self.host.fsync_failed:
@@ -292,7 +292,7 @@ class Member:
 
 
 class HeapConsensus(RaftDriver):
-    """The driver of a node, scheduled by the event heap."""
+    """The production Raft driver, scheduled by the event heap."""
 
     member: Member
 
@@ -304,7 +304,7 @@ class HeapConsensus(RaftDriver):
         await done
         del self.requests.commands[key]
         if pending.result is None:
-            raise UncertainError("the command was not answered in time")
+            raise UncertainError("the command timed out")
         return pending.result
 
     async def barrier(self, deadline: float) -> Index:
@@ -343,7 +343,7 @@ class HeapConsensus(RaftDriver):
 
 
 class _WatchedMachines(CompositeMachine):
-    """Machines whose member sees what they apply."""
+    """State machines that report everything they apply to their member."""
 
     def __init__(self, member: Member, machines: Sequence[StateMachine]) -> None:
         super().__init__(EPOCH, machines)
@@ -360,4 +360,4 @@ class _WatchedMachines(CompositeMachine):
 
 
 def _ignore(*_: object) -> None:
-    """The member sees events and notes before the driver does."""
+    """Ignore a diagnostic event, which the member has already seen in `taken`."""

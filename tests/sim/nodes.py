@@ -1,8 +1,7 @@
-"""Layer `node`: a world of complete nodes in one trio run.
+"""The `node` layer: a cluster of full nodes within a single trio run.
 
-Only the clock, the random numbers, the network and the disk are simulated. Drivers, links,
-features and recovery are the production code. This layer finds races across `await`, and errors
-in cancellation and start-up.
+Only the clock, randomness, network and disk are simulated; drivers, links, features and recovery
+are production code. This layer finds races across `await`, and bugs in cancellation and startup.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ CHECK_EVERY = SECOND // 4
 
 
 class Member(NodeMachine):
-    """A machine whose fsyncs are slow at times and may trigger a crash."""
+    """A machine whose fsyncs are occasionally slow and may trigger a crash."""
 
     process_type = ApplicationProcess
     process: ApplicationProcess | None
@@ -66,11 +65,11 @@ class Member(NodeMachine):
         self._cluster = cluster
         self.is_client = number >= config.nodes - config.client_nodes
         self.end_requested = trio.Event()
-        """The current process shall stop or leave."""
+        """Set to ask the current process to stop or leave."""
         self.shall_leave = False
-        """The current process shall leave, not only stop."""
+        """Whether the process should leave the cluster rather than just stop."""
         self.has_left = False
-        """The node has left the cluster for good and never starts again."""
+        """Whether the node has left the cluster permanently and must not be restarted."""
 
     def sync_time(self) -> int:
         self._cluster.trigger(self.number, "sync")
@@ -78,7 +77,7 @@ class Member(NodeMachine):
 
 
 class NodesSimulation(Layer):
-    """One simulated world of layer `node`."""
+    """One simulation run of the `node` layer."""
 
     machines: Sequence[Member]
 
@@ -97,9 +96,9 @@ class NodesSimulation(Layer):
         self._link_checker = LinkChecker(self.sim)
         self._durable = DurableHistory(self.sim)
         self._abandoned: dict[FencingToken, str] = {}
-        """Locks that had an owner but no running `async with` block at that time."""
+        """Locks that had an owner but no running `async with` block when `_settle` ran."""
         self._access_tokens: list[str] = []
-        """Of the users who have logged in last."""
+        """The access tokens of the most recent logins."""
         self._nursery: trio.Nursery
 
     # The run.
@@ -200,7 +199,7 @@ class NodesSimulation(Layer):
             self.sim.fail("liveness", "sync.abandoned", f"locks are never released: {names}")
 
         if self.is_operated and self.sim.counts.get("ring.ReplicasLost"):
-            self.sim.fail("safety", "operator.copies", "the steps of the operator have lost keys")
+            self.sim.fail("safety", "operator.copies", "the operator's actions lost keys")
 
         if self.config.has_features:
             running = {m.process: m.node for m in staying if m.process and m.node}
@@ -225,9 +224,9 @@ class NodesSimulation(Layer):
         self._nursery.start_soon(process.run, lambda _: self._live(machine, process))
 
     async def _live(self, machine: Member, process: ApplicationProcess) -> None:
-        """Run a node with its workload, and schedule a restart if it ends by itself."""
+        """Run a node with its workload, and schedule a restart if it exits on its own."""
         if process.gate.dead:
-            return  # It crashed in the instant of its start.
+            return  # It crashed at the very instant it started.
 
         def observe(source: str, note: object) -> None:
             self.note(machine, source, note)
@@ -259,14 +258,14 @@ class NodesSimulation(Layer):
                 raise
         else:
             assert machine.fsync_failed or process.gate.dead, (
-                "the node ended by itself although its disk works"
+                "the node exited on its own although its disk is healthy"
             )
         self._end(machine, process)
 
     def _workload(
         self, machine: Member, process: ApplicationProcess
     ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
-        """Return the service of a process, and its users besides those of config and locks."""
+        """Return a process's service and its workloads, other than the config and lock workload."""
         store = self.config.store
         service = service_of(process, machine.number, self.call_checker)
         events = self._event_users(machine, process)
@@ -308,7 +307,7 @@ class NodesSimulation(Layer):
         return EventUsers(self, events, process, self._checker.events, end)
 
     async def _depart(self, machine: Member, process: ApplicationProcess, node: Node) -> None:
-        """Wait for a request to stop or leave, carry it out and end the process."""
+        """Wait for a request to stop or leave, carry it out, and terminate the process."""
         await machine.end_requested.wait()
         await (
             node._kernel.shutdown.leave() if machine.shall_leave else node._kernel.shutdown.stop()
@@ -319,7 +318,7 @@ class NodesSimulation(Layer):
         self.sim.after(RESTART_AFTER, lambda: self.start(machine.number))
 
     def _end(self, machine: Member, process: ApplicationProcess) -> None:
-        """Restart a process that has ended by itself, as a supervisor does."""
+        """Restart a process that has exited on its own, as a supervisor would."""
         if machine.process is process and not process.gate.dead:
             self.crash(machine.number, silent=False)
             self.sim.after(RESTART_AFTER, lambda: self.start(machine.number))
@@ -345,7 +344,7 @@ class NodesSimulation(Layer):
             settings = settings.replace(ring={"zone": config.zones[machine.number]})
         if machine.is_client:
             settings = settings._for_client({}).replace(bind=settings.bind)
-        # The simulated addresses are outside loopback, which `Settings` refuses without a secret.
+        # `Settings` rejects non-loopback addresses like the simulated ones if there is no secret.
         faults = [
             fault for fault in settings._validation_errors() if not fault.startswith("bind: ")
         ]
@@ -376,7 +375,7 @@ class NodesSimulation(Layer):
             self._lose(machine)
 
     def _lose(self, machine: Member) -> None:
-        """Let the process lose its files, then check the disk."""
+        """Simulate the crash on the disk, then check what survived."""
         self.note(machine, "process", "Crashed")
         node, machine.node = machine.node, None
         crash_disk(machine, machine.chance)
@@ -459,7 +458,7 @@ class NodesSimulation(Layer):
         self.machines[node].end_requested.set()
 
     def leave(self, node: int) -> None:
-        # If a seed leaves before the others have joined, they may wait for it for ever.
+        # If a seed leaves before the others have joined, they may wait for it forever.
         running = [machine.node for machine in self.machines if machine.node is not None]
         if all(other.statistics().ready for other in running):
             self.machines[node].shall_leave = True

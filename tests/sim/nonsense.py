@@ -1,8 +1,7 @@
-"""Random well-formed messages: any numbers, any order, as a faulty or newer member may send them.
+"""Generates random but well-formed messages, such as a faulty or newer member might send.
 
-The values of each field follow from its annotation. Half of the numbers are near numbers that
-matter to the receiver, the others are extreme. So the messages pass the decoder, and reach the code
-behind it.
+Field values are derived from type annotations. Numbers are either close to ones that matter to the
+receiver, or extreme. The messages therefore get past the decoder and exercise the code behind it.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ _INFO: dict[Any, inspect.Type] = {}
 
 
 class Nonsense:
-    """Generates values of msgspec types.
+    """Generates random values of msgspec types.
 
     Args:
-        rng: The source of all choices.
-        numbers: Called for numbers that matter to the receiver.
-        fields: Functions that return a value for a field, by `name` or `Struct.name`.
+        rng: The source of all randomness.
+        numbers: Returns the numbers that currently matter to the receiver.
+        fields: Generators for specific fields, keyed by `name` or `Struct.name`.
     """
 
     def __init__(
@@ -50,7 +49,7 @@ class Nonsense:
         return self._value(_INFO[kind])
 
     def number(self, low: int = 0, high: int = (1 << 64) - 1) -> int:
-        """Return a number within these bounds, near one that matters or near a bound."""
+        """Return a number within the bounds that is close to a significant value or a boundary."""
         near = [*self._numbers(), 0, 1]
         far = [low, high, high - 1, (1 << 63) - 1, 1 << 62, 1 << 40, 1 << 32]
         chosen = self._random.choice(near if self._random.random() < 0.7 else far)
@@ -112,11 +111,11 @@ class Nonsense:
 def store_fields(
     rng: random.Random, core: StoreCore, slot: int, names: Sequence[bytes]
 ) -> dict[str, Callable[[], Any]]:
-    """Return the fields of requests and answers about a few keys of one slot.
+    """Return field generators for requests and responses about a few keys in one slot.
 
     Args:
-        core: Any store core of the cluster. Most numbers are near those that it has.
-        names: Three internal names.
+        core: Any store core in the cluster. Most generated numbers are close to its own.
+        names: Three internal key names.
     """
 
     def stamp() -> int:
@@ -154,7 +153,7 @@ def store_fields(
 
 
 def changed(rng: random.Random, data: bytes) -> bytes:
-    """Return the data with one to three random changes."""
+    """Return the data with one to three random mutations."""
     result = bytearray(data)
     for _ in range(rng.randrange(1, 4)):
         start = rng.randrange(len(result) + 1)

@@ -1,11 +1,11 @@
-"""Two ways to operate a cluster, neither of which may lose anything.
+"""Two ways of operating a cluster, neither of which may lose data.
 
-The `Operator` restarts, moves, removes and adds nodes, one at a time. Between two steps it waits
-until `microos doctor --level critical` finds nothing, as `docs/operations.md` says. No sequence of
-such steps may cost the cluster its Raft group, an acknowledged change or a value of the store.
+The `Operator` restarts, moves, removes and adds nodes one at a time. Between steps it waits until
+`microos doctor --level critical` reports nothing, as `docs/operations.md` recommends. No sequence
+of such steps may cost the cluster its Raft group, an acknowledged change or a stored value.
 
-A `Rollout` behaves like Kubernetes: it replaces every node, and looks at nothing but the readiness
-probe. Its store can take minutes to move.
+A `Rollout` behaves like Kubernetes: it replaces every node and considers only the readiness probe.
+Its data can take minutes to transfer.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.swarm import BALLAST_VALUE_BYTES
 
 PAUSE = SECOND // 2
-"""Between two looks at the cluster [ns]."""
+"""Poll interval in nanoseconds."""
 
 BALLAST = "ballast"
 """The bucket whose values a rollout must preserve."""
 
 RESTART_AFTER = SECOND
 STAYING_MIN = 3
-"""The operator removes no node if only so many members are left."""
+"""The operator never shrinks the cluster below this many members."""
 
 
 class Member(Protocol):
@@ -53,7 +53,7 @@ class Member(Protocol):
 
 
 class Cluster(Protocol):
-    """The part of a world that the operator uses."""
+    """The part of a run that the operator uses."""
 
     sim: Simulation
 
@@ -64,7 +64,7 @@ class Cluster(Protocol):
 
 
 class Operator:
-    """Takes one step after the other until a time [ns]."""
+    """Performs random maintenance steps until the time `until`, in nanoseconds."""
 
     def __init__(
         self, cluster: Cluster, machines: Sequence[Member], chance: Random, until: int
@@ -77,7 +77,7 @@ class Operator:
         self._moves = 0
 
     async def run(self) -> None:
-        """Take steps until the time is over."""
+        """Perform steps until time runs out."""
         touched = self._machines[0]
         while True:
             await self._pause(PAUSE)
@@ -93,7 +93,7 @@ class Operator:
         await lot.park()
 
     async def _is_well(self, touched: Member) -> bool:
-        """Return whether the next step is allowed, as the node sees it that was touched last."""
+        """Return whether it is safe to proceed, according to the node that was changed last."""
         staying = [machine for machine in self._machines if not machine.has_left]
         if any(m.node is None or not m.running or m.end_requested.is_set() for m in staying):
             return False
@@ -152,7 +152,7 @@ class Rollout(Operator):
             await self._bucket().put_many(self._values, timeout=30.0)
             pending = self._chance.sample(self._machines, len(self._machines))
             while pending:
-                # At least one member has to stay, or there is nobody to take the data.
+                # At least one member has to stay up to take over the data.
                 members = sum(not machine.is_client for machine in self._machines)
                 size = (
                     1 if self._keeps_no_disk else self._chance.choice((1, 1, max(1, members - 1)))

@@ -1,7 +1,7 @@
-"""Runs one world and reports the result. A failed world is written to a file that replays it.
+"""Runs one simulation and reports the result, writing a replay file if it fails.
 
-The file holds every drawn value and every fault that was applied, including triggered ones. So
-it replays the world even after the code that draws the values has changed.
+The file records every drawn value and every injected fault, including triggered ones, so it still
+reproduces the run after the code that draws the values has changed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class PlanFile(msgspec.Struct, kw_only=True):
 
 
 class Verdict(msgspec.Struct, kw_only=True):
-    """The result of one world."""
+    """The result of one run."""
 
     seed: int
     failure: SimulationFailure | None
@@ -54,7 +54,7 @@ class Verdict(msgspec.Struct, kw_only=True):
         return 0 if self.failure is None else KINDS[self.failure.kind]
 
     def report(self) -> str:
-        """Describe the failure and how to repeat it."""
+        """Describe the failure and how to reproduce it."""
         failure = self.failure
         assert failure is not None
         replay = f"--plan {self.file}" if self.file else f"--seed {self.seed}"
@@ -65,12 +65,12 @@ class Verdict(msgspec.Struct, kw_only=True):
 
 
 def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
-    """Run one world and return its verdict.
+    """Run one simulation and return its verdict.
+
+    If the run fails, its plan file is written to `sim-failures/`.
 
     Args:
         printed: Print every event as it happens.
-
-    Effects: writes the plan file of a failed world into `sim-failures/`.
     """
     original = msgspec.convert(msgspec.to_builtins(config), Config)
     sim = RUNS[config.layer](config, plan)
@@ -90,7 +90,7 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
 
 
 def run_seed(seed: int, nodes: int, seconds: int, layer: str, *, printed: bool = False) -> Verdict:
-    """Draw the world of a seed and run it."""
+    """Draw a configuration and a fault plan from a seed, and run them."""
     config, plan = draw(seed, nodes, seconds, layer)
     return run(config, plan, printed=printed)
 
@@ -99,12 +99,12 @@ def load(path: Path) -> PlanFile:
     """Read a plan file.
 
     Raises:
-        ValueError: The file holds no plan, or one of another format.
+        ValueError: If the file is not a plan file or has an unsupported format.
     """
     try:
         found = msgspec.json.decode(path.read_bytes(), type=PlanFile)
     except msgspec.DecodeError as error:
-        raise ValueError(f"{path} is not a plan file of the simulator: {error}") from error
+        raise ValueError(f"{path} is not a simulator plan file: {error}") from error
     if found.format != FORMAT:
         raise ValueError(f"plan file {path} has format {found.format}, expected {FORMAT}")
     found.config.triggers_ppm = 0  # The plan contains the triggered crashes.

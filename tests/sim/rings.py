@@ -1,9 +1,9 @@
-"""Ring state machines that share their results, so that large worlds run fast.
+"""Ring state machines that share their results, to speed up large simulations.
 
-Applying a command to the ring is a pure function, and it costs milliseconds. In a world with
-seven members and an oracle, every command would be computed eight times. So the first state
-machine computes a state, and all others of the same world reuse it. `tests/ring` and layer
-`node` share nothing: they test that equal commands lead to equal states.
+Applying a ring command is a pure function that takes milliseconds, and with seven members and an
+oracle it would run eight times per command. Instead, the first state machine computes each state
+and the others reuse it. `tests/ring` and the `node` layer share nothing, so they still test that
+the same commands produce the same state.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from microos.ring.ring import Ring
 
 
 class Rings:
-    """All ring states of one world, and the values derived from them."""
+    """A cache of all ring states in one run, and of the values derived from them."""
 
     def __init__(self) -> None:
         self._scores = PlacementCache()
@@ -36,9 +36,9 @@ class Rings:
         self._newest = Ring()
 
     def apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
-        """Apply a command, or return the result if another member has applied it already.
+        """Apply a command, or return the cached result if another member already has.
 
-        All states of a world come from this method, so the revision identifies a state.
+        Every state in a run comes from this method, so its revision identifies it.
         """
         key = (state.revision, revision, command)
         found = self._applied.get(key)
@@ -65,7 +65,7 @@ class Rings:
 class SharingMachine(OwnershipMachine):
     """The ring state machine of one member.
 
-    `told` is called with every new ring.
+    `on_change` is called with every new ring.
     """
 
     def __init__(self, rings: Rings | None = None) -> None:

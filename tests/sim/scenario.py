@@ -1,4 +1,4 @@
-"""Runs a written scenario on a simulated cluster, and checks the protocol invariants throughout."""
+"""Runs a scripted scenario on a simulated cluster, checking protocol invariants throughout."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class Bounds(msgspec.Struct, frozen=True):
     S: float
     """Longest time that a member stays suspect."""
     E: float
-    """Upper end of the election timeout."""
+    """Maximum election timeout."""
     G: float
-    """Time in which gossip reaches all members."""
+    """Time for gossip to reach all members."""
     tick: float = 0.01
 
 
@@ -119,9 +119,9 @@ def run_cluster(
     zones: Sequence[str] = (),
     within: float = SCENARIO_TIMEOUT,
 ) -> Cluster:
-    """Run a scenario in a new cluster; return the cluster, with the notes of all nodes.
+    """Run a scenario in a new cluster, and return the cluster with its diagnostic events.
 
-    The arguments are those of `Cluster` and `Cluster.run`.
+    The arguments are passed on to `Cluster` and `Cluster.run`.
     """
     cluster = Cluster(
         nodes,

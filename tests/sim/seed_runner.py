@@ -1,4 +1,4 @@
-"""Runs many seeds on all CPU cores. An interrupted run continues where it stopped.
+"""Runs many seeds on all CPU cores. An interrupted batch resumes where it stopped.
 
 Each verdict is one line of `build/sim/<layer>-<seconds>s-<nodes>-<source>.jsonl`, where `source`
 is a hash of all files in `microos/`. Seeds with a verdict are skipped. After any change to the
@@ -28,10 +28,10 @@ from tests.sim.swarm import has_fault
 FOLDER = Path("build/sim")
 RUNS_PER_PROCESS = 50
 TIME_LIMIT = 300
-"""Limit for one world [s of processor time]."""
+"""CPU time limit per run, in seconds."""
 
 PROGRESS_EVERY = 5.0
-"""Time between two progress lines [s]."""
+"""Seconds between progress lines."""
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -42,17 +42,17 @@ class Job(msgspec.Struct, frozen=True):
 
 
 def size_of(seed: int) -> int:
-    """Return the default number of nodes in the world of a seed."""
+    """Return the default cluster size for a seed."""
     return Random(f"{seed}/size").choice((3, 3, 5, 5, 5, 7))
 
 
 def run_seeds(
     seeds: Iterable[int], nodes: int | None, seconds: int, layer: str, fault: str | None = None
 ) -> int:
-    """Run all seeds without a verdict; return the exit code of the lowest seed that failed.
+    """Run the seeds that have no verdict yet, and return the exit code of the lowest failing one.
 
     Args:
-        fault: Leave out worlds whose plan has no fault of this kind.
+        fault: Skip seeds whose plan has no fault of this kind.
     """
     if fault is not None:
         seeds = [s for s in seeds if has_fault(fault, s, nodes or size_of(s), seconds, layer)]
@@ -86,14 +86,14 @@ def _run(jobs: list[Job]) -> Iterable[Verdict]:
 
 
 class SpinError(BaseException):
-    """A world exceeded the time limit, because a loop in it does not let virtual time advance."""
+    """A run exceeded the CPU time limit because a busy loop kept virtual time from advancing."""
 
 
 def _run_job(job: Job) -> Verdict:
-    """Run one world. Report a world that exceeds the time limit as failed, with its traceback."""
+    """Run one seed. Exceeding the time limit is reported as a failure, with a traceback."""
 
     def stuck(*_: object) -> None:
-        raise SpinError(f"the world took more than {TIME_LIMIT} s of processor time")
+        raise SpinError(f"the run took more than {TIME_LIMIT} s of CPU time")
 
     before = signal.signal(signal.SIGPROF, stuck)
     signal.setitimer(signal.ITIMER_PROF, TIME_LIMIT)
@@ -133,10 +133,10 @@ def _summary(done: dict[int, Verdict], counts: Counter[str], total: int, seconds
     events = sum(verdict.events for verdict in done.values())
     operations = sum(verdict.operations for verdict in done.values())
     print(
-        f"{total} worlds of {seconds} s: {len(failing)} failed; {events} events, "
+        f"{total} runs of {seconds} s: {len(failing)} failed; {events} events, "
         f"{operations} operations, {counts['raft.BecameLeader']} leaders elected, "
         f"{counts['process.Crashed']} crashes, {counts['ring.epoch']} ring epochs, "
-        f"{_acknowledged(counts)} operations of the store done, {counts['call.ok']} calls answered"
+        f"{_acknowledged(counts)} KV operations and {counts['call.ok']} calls succeeded"
     )
     for verdict in failing:
         print(verdict.report(), file=sys.stderr)

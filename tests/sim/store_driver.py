@@ -1,7 +1,7 @@
-"""The store of one boot in layer `cores`, and the changes that the ring's leader proposes.
+"""The KV store of one process in the `cores` layer, and the leader's ring proposals.
 
-`kv/_driver.py` and the proposals of `_cluster/membership/ring_ownership.py` run on the event heap
-here.
+This runs `kv/_driver.py` and the proposer in `_cluster/membership/ring_ownership.py` on the event
+heap.
 
     log ─▶ SharingMachine ─▶ RingChanged ─▶ StoreCore ─ requests ─▶ Calls ─▶ another StoreCore
     views (late, wrong) ─▶ MembersUp ─────────┘ └ report ─▶ leader: Planner ─▶ command ─▶ log
@@ -36,7 +36,7 @@ from tests.sim.workloads.cores_config import Agent
 
 UP_EVERY = SECOND // 4
 LOOK_EVERY = SECOND // 20
-"""Time between two runs of the planner on the leader [ns]."""
+"""Nanoseconds between runs of the planner on the leader."""
 
 Views = Callable[[], tuple[RingMemberView, ...]]
 
@@ -55,7 +55,7 @@ class _HeapKernel:
         self.runtime = host.runtime
         self.owner = ReplicaOwner(host.id, host.boot_id)
         self.calls = calls
-        # This object plays all the other parts of the kernel.
+        # This object stands in for all other parts of the kernel.
         self.members = self.adverts = self.ring = self.machines = self
         self.tasks = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
@@ -64,7 +64,7 @@ class _HeapKernel:
         self.spawn = self.on_change = self.on_start = _ignore
         self.add_condition = self.add_handover = self.set_fill_progress = _ignore
         self.add_queues = self.on_cluster_replaced = _ignore
-        self.all = tuple  # Without names, errors contain the ids of nodes.
+        self.all = tuple  # Without member names, errors show node IDs.
         self._member = member
 
     def report(self, report: InSyncReport) -> None:
@@ -77,11 +77,11 @@ class _HeapKernel:
 
 
 class HeapStoreDriver(StoreDriver):
-    """The store of one boot.
+    """The KV store driver of one process.
 
     Args:
-        views: Returns the members, as they are seen here.
-        report_in_sync: Tells all members that all copies here are whole in a ring epoch.
+        views: Returns this process's view of the members.
+        report_in_sync: Announces that all local replicas are in sync as of a ring epoch.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class HeapStoreDriver(StoreDriver):
         self._turn_ns = host.cluster.config.turn_ns
         self._turns = host.random("turns")
         self._callbacks: dict[int, Callable[[object], None]] = {}
-        """By operation: called with its result."""
+        """The completion callback of each operation in flight."""
         calls.serve_inline(REPORT, self._take_report)
         machine.told = lambda _: self._ring_changed()
         self._start()
@@ -117,7 +117,7 @@ class HeapStoreDriver(StoreDriver):
         self._look()
 
     def _watch(self, core: StoreCore) -> None:
-        """Check that no request to an earlier process of the node is answered."""
+        """Check that requests addressed to an earlier boot of this node are never served."""
         serve = core.serve
 
         def watched(
@@ -127,13 +127,13 @@ class HeapStoreDriver(StoreDriver):
             if request.boot != core.me.boot and not (
                 answer and answer.code & ReplicaCode.WRONG_BOOT
             ):
-                self._sim.fail("safety", "kv.boot", f"{core.me} answers {request}")
+                self._sim.fail("safety", "kv.boot", f"{core.me} served {request}")
             return answer
 
         core.serve = watched  # type: ignore[method-assign]
 
     def _look(self) -> None:
-        """Notice changes of the members with a delay."""
+        """Poll for membership changes, so that they are noticed with a delay."""
         views = self._views()
         if views != self._seen:
             self._seen = views
@@ -148,14 +148,14 @@ class HeapStoreDriver(StoreDriver):
     def post(
         self, begin: Callable[[StoreCore, float], int], done: Callable[[object], None]
     ) -> None:
-        """Begin an operation of the core; `done` is called with its result.
+        """Start an operation on the core, and call `done` with its result.
 
         Raises:
-            OverloadedError: Too many are in flight.
+            OverloadedError: If too many operations are in flight.
         """
         self._callbacks[begin(self.core, self._clock.now())] = done
         if self._turn_ns:
-            # As in a node, where requests of one turn of the loop are sent when the turn ends.
+            # Mimic a real node, which flushes requests at the end of each event loop turn.
             delay = 1 + self._turns.randrange(self._turn_ns)
             self._later_on(delay, lambda: self._pump(self.core))
         else:
@@ -178,10 +178,10 @@ class HeapStoreDriver(StoreDriver):
 
 
 class HeapProposer(OwnershipProposer):
-    """The proposals of a node for the ring; its planner runs at regular times.
+    """Proposes ring changes for one node, running the planner at a fixed interval.
 
     Args:
-        views: Returns the members, as they are seen here.
+        views: Returns this process's view of the members.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Layer `streams`: complete nodes with users of streams and messages, and without a store."""
+"""The `streams` layer: full nodes with a streaming and pub/sub workload and no KV store."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.sim.workloads.stream import StreamChecker, StreamWorkload
 
 
 class StreamsSimulation(NodesSimulation):
-    """One simulated world of layer `streams`."""
+    """One simulation run of the `streams` layer."""
 
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         config.store = None

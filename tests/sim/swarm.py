@@ -1,9 +1,9 @@
-"""Draws the configuration and the fault plan of a world from its seed.
+"""Draws the configuration and fault plan of a simulation run from its seed.
 
 This is swarm testing (Groce et al., ISSTA 2012): each seed first selects which kinds of fault
-occur, then their rates and durations. A world with slow disks and no partitions finds other bugs
-than a world with every fault at once. `Config` and the plan hold every drawn value, so they
-replay the world even after this module has changed.
+occur, and then their rates and durations. A run with slow disks and no partitions finds different
+bugs than a run with every fault enabled. `Config` and the plan record every drawn value, so they
+reproduce the run even after this module has changed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring, log_unif
 
 MICROSECOND = MILLISECOND // 1000
 TAIL_MIN = 10 * SECOND
-"""Minimum length of the quiet tail [ns]. Otherwise it is the last third of the world."""
+"""Minimum length in nanoseconds of the quiet tail, which is normally the last third of a run."""
 
 KINDS = (
     *("cut", "partition", "isolate", "bridge", "clog"),
@@ -29,42 +29,43 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All kinds of fault except `stop`, `leave`, `link`, `hang`, `nonsense`, `operator` and `rollout`,
-which are drawn separately."""
+"""All fault kinds except `stop`, `leave`, `link`, `hang`, `fuzz`, `operator` and `rollout`, which
+are drawn separately.
+"""
 
 SYNC_RARE_FACTOR = 50
 
 OPERATED = 0.2
-"""Share of the worlds of layer `node` in which nothing happens but the steps of an operator."""
+"""Fraction of `node` runs in which an operator's actions are the only disruption."""
 
 ROLLOUTS = 0.4
-"""Share of the operated worlds in which a rollout replaces every node."""
+"""Fraction of operator runs in which a rollout replaces every node."""
 
 BALLAST_VALUE_BYTES = 32 * 1024
 ROLLOUT_TRANSFER_RATE = 64 * 1024
-"""Bytes per second. The lowest rate makes a store of a few megabytes take minutes to move."""
+"""The minimum rate in bytes per second, at which a few megabytes take minutes to transfer."""
 
 ROLLOUT_TAIL = 30
 """Seconds of quiet tail after a rollout."""
 
 ONE_LINK = 0.3
-"""Share of the remaining runs with clients in which one link breaks between healthy nodes."""
+"""Fraction of the remaining runs with clients in which one link breaks between healthy nodes."""
 
 REGIONAL = 0.25
-"""Share of the worlds with two regions."""
+"""Fraction of runs with two regions."""
 
 LEADER = -1
-"""In a fault: the leader at that time."""
+"""Used as a fault's target to select whichever node is leader at the time."""
 
 FOLLOWED = -2
-"""As the `peer` of a `link` fault: the member that the node follows, or else the leader."""
+"""As the `peer` of a `link` fault, selects the member that the node follows, or else the leader."""
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True):
-    """One line of a plan.
+    """One entry of a fault plan.
 
-    Every fault carries its duration (`for_ns`). So any subset of a plan is a valid plan, and no
-    fault lasts into the quiet tail.
+    Every fault carries its own duration (`for_ns`), so any subset of a plan is a valid plan and no
+    fault extends into the quiet tail.
     """
 
     at_ns: int
@@ -83,39 +84,39 @@ class Fault(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Store(msgspec.Struct, kw_only=True):
-    """The drawn settings of the store and call workload. A world without them runs neither."""
+    """The drawn settings of the KV and RPC workload."""
 
     keys: int
-    """Number of keys of each kind. It is small, so that the checks cover few slots."""
+    """Number of keys of each kind, kept small so that the checks cover only a few slots."""
     clients: int
     """Number of clients per node."""
     think_ns: int
-    """Mean pause of a client between two operations."""
+    """Mean think time of a client."""
     call_ns: int
-    """Mean pause of a node between two calls; 0: the node makes no calls."""
+    """Mean interval between a node's calls, or 0 for no calls."""
     ring: RingSettings
     kv: KvSettings
     dead_after_ns: int
-    """In worlds without gossip: a node unreachable for this long is reported dead."""
+    """How long a node must be unreachable to be reported dead, in runs without gossip."""
     wrong_ppm: int
-    """In worlds without gossip: probability, per check, that a live node is reported dead."""
+    """The false positive rate per check, in runs without gossip."""
 
 
 class Events(msgspec.Struct, kw_only=True):
-    """The drawn settings of the workload of durable events."""
+    """The drawn settings of the durable event workload."""
 
     keys: int
     think_ns: int
-    """Mean pause of a publisher between two events."""
+    """Mean think time of a publisher."""
     attempts: int
-    """After so many, an event becomes a dead letter."""
+    """Number of attempts before an event becomes a dead letter."""
     keep_seconds: int
-    """For how long events are kept. It also decides how soon a chunk is closed."""
+    """The retention period, which also determines how soon a chunk is closed."""
     keep_bytes: int
 
 
 class Config(msgspec.Struct, kw_only=True):
-    """All drawn values of one world except its fault plan."""
+    """All drawn values of one run, except for its fault plan."""
 
     seed: int
     nodes: int
@@ -127,45 +128,45 @@ class Config(msgspec.Struct, kw_only=True):
     ppm: list[int]
     """Clock drift of each node."""
     offsets_ns: list[int]
-    """The monotonic clock of each node at world time 0."""
+    """Each node's monotonic clock reading at the start of the run."""
     sync_ns: int
     """Mean duration of an fsync."""
     sync_rare: bool
-    """One fsync in 256 takes 50 times as long."""
+    """Whether one fsync in 256 takes 50 times as long."""
     turn_ns: int
     """How long a node collects messages before it processes them."""
     segment_bytes: int
     triggers_ppm: int
-    """Probability of a crash at each fsync, answer and applied entry."""
+    """Probability of a crash at each fsync, response and applied entry."""
     clients: int
     """Number of clients per node."""
     keys: int
     locks: int
     think_ns: int
-    """Mean pause of a client between two operations."""
+    """Mean think time of a client."""
     ttl: float
-    """Time to live of the clients' sessions [s]."""
+    """TTL of the clients' sessions, in seconds."""
     members: int = 0
-    """Size of the gossip group, including `nodes`; 0: this world runs no gossip."""
+    """Size of the gossip group including `nodes`, or 0 to run without gossip."""
 
     store: Store | None = None
 
     client_nodes: int = 0
-    """The last nodes, this many, are clients: they have no log and own no keys."""
+    """How many nodes, counting from the last, run in client mode, with no log and no keys."""
 
     has_one_broken_link: bool = False
-    """Nothing happens except that one link breaks and that clients are stopped or killed."""
+    """Whether the only faults are one broken link and clients being stopped or killed."""
 
     shares_locks: bool = False
-    """Some locks are shared or semaphores, and there are elections."""
+    """Whether the workload includes shared locks, semaphores and leader elections."""
 
     events: Events | None = None
 
     has_features: bool = False
-    """There are also the users of `tests/sim/workloads/node_feature.py`."""
+    """Whether the workload in `tests/sim/workloads/node_feature.py` runs too."""
 
     logins_ns: int = 0
-    """Mean pause of a user of accounts between two operations; 0: there are none."""
+    """Mean think time of the login workload, or 0 to disable it."""
 
     front_ends: list[FrontEnd] = []
     """The front end of each node. If empty, all of them use trio."""
@@ -174,12 +175,12 @@ class Config(msgspec.Struct, kw_only=True):
     grace_period: float = 25.0
 
     zones: list[str] = []
-    """The zone of each node. Empty: all nodes are in one region."""
+    """The zone of each node. If empty, all nodes are in one region."""
     distance_ns: int = 0
-    """Added to the latency between two regions."""
+    """Extra latency between regions."""
 
     ballast: int = 0
-    """The number of large values that a rollout must preserve; 0 if the world has no rollout."""
+    """The number of large values that a rollout must preserve, or 0 if there is no rollout."""
 
     def zone(self, node: int) -> str:
         return self.zones[node] if self.zones else ""
@@ -190,13 +191,13 @@ class Config(msgspec.Struct, kw_only=True):
 
     @property
     def tail_ns(self) -> int:
-        """Begin of the quiet tail [ns]."""
+        """When the quiet tail starts."""
         if self.ballast:
             return self.end_ns - ROLLOUT_TAIL * SECOND
         return self.end_ns - max(self.end_ns // 3, min(TAIL_MIN, self.end_ns))
 
     def sync_time(self, bits: int, now: int) -> int:
-        """Return the duration of an fsync that begins now, from 64 random bits [ns]."""
+        """Turn 64 random bits into the duration, in nanoseconds, of an fsync starting now."""
         delay = self.sync_ns // 4 + exponential(bits, self.sync_ns)
         if self.sync_rare and bits & 255 == 0:
             delay *= SYNC_RARE_FACTOR
@@ -212,11 +213,11 @@ def draw(
     regional: float = REGIONAL,
     client_faults: bool = True,
 ) -> tuple[Config, list[Fault]]:
-    """Return the configuration and the fault plan of a seed. Equal arguments give equal results.
+    """Deterministically derive a configuration and a fault plan from a seed.
 
     Args:
-        regional: Share of the worlds with two regions.
-        client_faults: Whether layer `node` gets more clients, and faults that target them.
+        regional: Fraction of runs with two regions.
+        client_faults: Whether `node` runs get extra clients, and faults that target them.
     """
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/swarm")
     config = _config(chance, seed, nodes, seconds, layer)
@@ -227,7 +228,7 @@ def draw(
     config.client_nodes = int(layer != "cores" and nodes > 3 and chance.random() < 0.3)
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/learners")
     if layer == "node" and chance.random() < 0.3:
-        # Most worlds are too small for observers otherwise.
+        # Most clusters would otherwise be too small to have observers.
         few = {"voters": chance.choice((1, 3)), "learners": 1}
         config.raft = msgspec.structs.replace(config.raft, **few)
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/shared")
@@ -269,10 +270,10 @@ def draw(
 
 
 def _operated(config: Config) -> Config:
-    """Return the configuration of a world with an operator.
+    """Adapt a configuration for a run with an operator.
 
-    Other conditions would let the operator wait for most of the time. Shorter timeouts and pauses
-    would only mean more heartbeats and writes, which took most of the processor time.
+    Under harsher conditions the operator would spend most of the run waiting. Shorter timeouts and
+    think times would only add heartbeats and writes, which dominate the CPU time.
     """
     raft = config.raft
     timeout = max(raft.election_timeout_max, (config.end_ns - config.tail_ns) / SECOND / 40)
@@ -297,10 +298,10 @@ def _operated(config: Config) -> Config:
 
 
 def with_rollout(config: Config, move_seconds: int) -> Config:
-    """Return the configuration of a rollout in which the whole store takes this long to move.
+    """Adapt a configuration for a rollout in which the store takes `move_seconds` to transfer.
 
-    The world lasts as long as the rollout may need, whatever duration was asked for. It uses slow
-    timers and few operations, because minutes of heartbeats would take most of the processor time.
+    The run lasts as long as the rollout may need, regardless of the requested duration. It uses
+    slow timers and few operations, because minutes of heartbeats would dominate the CPU time.
     """
     pause = 4 * SECOND
     store = config.store or Store(
@@ -349,15 +350,15 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
 
 
 def has_fault(kind: str, seed: int, nodes: int, seconds: int, layer: str) -> bool:
-    """Return whether the plan of a world has a fault of this kind."""
+    """Return whether a seed's plan contains a fault of this kind."""
     return any(fault.kind == kind for fault in draw(seed, nodes, seconds, layer)[1])
 
 
 def tail_fault_profile(timeout: int) -> FaultProfile:
-    """Return the network conditions of the quiet tail for an election timeout of `timeout` [ns].
+    """Return the quiet tail's network conditions for an election timeout in nanoseconds.
 
-    Messages arrive in order then. A burst of many small appends in any order would be rejected
-    and repeated again and again.
+    Messages arrive in order, because a reordered burst of small appends would keep being rejected
+    and retransmitted.
     """
     return FaultProfile(
         latency_min_ns=timeout // 400,
@@ -456,8 +457,8 @@ def _plan(chance: Random, config: Config) -> list[Fault]:
 
 
 def _departures(chance: Random, config: Config) -> list[Fault]:
-    """Return faults that stop nodes for a while, and faults that let nodes leave for good."""
-    # In layer `cores` a leaving node does not hand over its copies of the store.
+    """Return faults that stop nodes temporarily or make them leave permanently."""
+    # In the `cores` layer, a leaving node does not hand over its replicas.
     if config.tail_ns < SECOND or (config.layer == "cores" and config.store is not None):
         return []
     kinds = ("leave",) if config.layer == "cores" else ("stop", "leave")
@@ -511,9 +512,9 @@ def _applications(chance: Random, config: Config) -> list[Fault]:
 
 
 def _regions(chance: Random, config: Config) -> list[Fault]:
-    """Divide the nodes into two regions, and return cuts between these.
+    """Divide the nodes into two regions, and return partitions between them.
 
-    As with the preset `wan`, all timeouts are much longer than the way to the other region.
+    As in the `wan` preset, all timeouts are much longer than the inter-region latency.
     """
     config.zones = [chance.choice(("eu/a", "eu/b", "us/a", "us/b")) for _ in range(config.nodes)]
     timeouts = [config.raft.election_timeout_max, config.gossip.probe_interval]
@@ -532,14 +533,14 @@ def _regions(chance: Random, config: Config) -> list[Fault]:
 
 
 def _nonsense(chance: Random, config: Config) -> list[Fault]:
-    """Return faults that let one member send nonsense, in a quarter of the worlds."""
+    """In a quarter of the runs, return faults that make one member send random messages."""
     if config.layer == "streams" or config.nodes < 3 or chance.random() < 0.75:
         return []
     node = chance.randrange(config.nodes)
     return [
         Fault(
             chance.randrange(config.tail_ns),
-            "nonsense",
+            "fuzz",
             {
                 "node": node,
                 "pause_ns": _log_uniform(chance, MILLISECOND, 30 * MILLISECOND),

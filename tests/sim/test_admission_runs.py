@@ -1,4 +1,4 @@
-"""Simulated worlds in which machines join, are revoked, and get new keys while others fail."""
+"""Simulations in which machines join, are revoked and rotate keys while others fail."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ SETTINGS = Settings.local(
 
 
 class Simulation:
-    """Takes one random step after the other."""
+    """Performs a random sequence of admission operations and faults."""
 
     def __init__(self, cluster: Cluster, chance: Random) -> None:
         self._cluster = cluster
         self._chance = chance
         self.present = {0}
-        """Machines that have begun to join."""
+        """Machines that have started joining."""
         cluster.start(0, seeds=())
 
     def is_ready(self, number: int) -> bool:
@@ -40,7 +40,7 @@ class Simulation:
         return machine.running and machine.node is not None and machine.node.statistics().ready
 
     def supervise(self, number: int) -> None:
-        """Start a machine, and start it again if it is not admitted."""
+        """Start a machine, and restart it if it is not admitted."""
         machine = self._cluster.machines[number]
 
         async def live(process: SimulatedProcess) -> None:
@@ -104,7 +104,7 @@ def test_members_stay_together_and_revoked_machines_stay_out(seed: int) -> None:
             return {int(machine.name[1:]) for machine in machines if machine.is_revoked}
 
         def is_whole() -> bool:
-            """Whether the members see each other, and no other machine."""
+            """Return whether the members see exactly each other."""
             with suppress(AssertionError):
                 out = revoked()
                 names = {f"n{number}" for number in sim.present - out}

@@ -1,4 +1,4 @@
-"""Every planted bug must be found by the right checker. The unchanged code must pass."""
+"""The right checker must find every planted bug, and the unmodified code must pass."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_planted_bug_is_found(canary: Canary) -> None:
 @pytest.mark.sampled("scenario", sorted({canary.scenario for canary in CANARIES}), 8)
 @pytest.mark.system
 def test_unchanged_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
-    """Run one world of every eighth kind, and more with SCALE."""
+    """Run one seed of every eighth scenario, or more with SCALE."""
     found = {canary.seeds[0]: canary for canary in CANARIES if canary.scenario == scenario}
 
     for number in sorted(found)[:scale]:

@@ -1,4 +1,4 @@
-"""No command stops a replicated state machine: an exception would end every node, at each start."""
+"""No command may crash a state machine, since it would crash every node on every restart."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ COMMANDS: dict[int, Any] = {
     9: durable.DeclareDurableBucket,
     10: losses.Command,
 }
-"""The commands of each machine, by its number."""
+"""The command type of each state machine, by machine number."""
 
 
 def new_machines() -> CompositeMachine:
@@ -140,7 +140,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
 
 @pytest.mark.seeds(15)
 def test_no_command_stops_the_machines(seed: int) -> None:
-    """The state that remains is sound, and can be written to a snapshot and read from it."""
+    """The resulting state is valid and survives a snapshot round trip."""
     rng = random.Random(seed)
     machines = new_machines()
     nonsense = generator(rng, machines)

@@ -1,4 +1,4 @@
-"""Runs seeded worlds of both layers, and tests replay, plan files and the command line."""
+"""Runs seeded simulations of each layer, and tests replay, plan files and the command line."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_cores_pass_the_run_of_seed(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1000, 3), (1001, 4)])
 def test_nodes_pass_the_run_of_seed(seed: int, nodes: int) -> None:
-    """The fourth node is a client, here and in the next test."""
+    """If there is a fourth node, it is a client."""
     verdict = run_seed(seed, nodes, SECONDS, "node")
 
     assert verdict.failure is None, verdict
@@ -58,7 +58,7 @@ def test_nodes_pass_the_run_of_seed(seed: int, nodes: int) -> None:
 def test_a_member_that_sends_nonsense_breaks_no_promise_of_the_others(
     seed: int, layer: str
 ) -> None:
-    while not has_fault("nonsense", seed, 3, SECONDS, layer):
+    while not has_fault("fuzz", seed, 3, SECONDS, layer):
         seed += 1000
     verdict = run_seed(seed, 3, SECONDS, layer)
 
@@ -123,7 +123,7 @@ def test_run_replays_in_another_process_with_another_hash_seed(layer: str, secon
 @pytest.mark.sim
 @pytest.mark.slow
 def test_plan_of_all_applied_faults_replays_a_run_with_triggers() -> None:
-    """Run a world with triggered crashes, then replay all its faults as a plan."""
+    """Run a simulation with triggered crashes, then replay all of its faults as a plan."""
     for seed in range(100):
         config, plan = draw(seed, 3, SECONDS, "cores")
         if config.triggers_ppm:
@@ -140,7 +140,7 @@ def test_plan_of_all_applied_faults_replays_a_run_with_triggers() -> None:
 
 
 def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let members report every batch as durable before it is written."""
+    """Make members report every batch as durable before it is written."""
     original = RaftDriver._persist
 
     def report_early(self: RaftDriver, persist: PersistBatch) -> None:
@@ -181,7 +181,7 @@ def test_interrupted_seed_run_continues_where_it_stopped(
 
     output = capsys.readouterr().out
     assert "2 of 3 seeds have a verdict already" in output
-    assert "3 worlds of 12 s: 0 failed" in output
+    assert "3 runs of 12 s: 0 failed" in output
 
 
 @pytest.mark.parametrize(

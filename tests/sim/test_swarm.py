@@ -1,4 +1,4 @@
-"""Tests the random configurations and fault plans of seeds."""
+"""Tests the configurations and fault plans that are drawn from seeds."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.sim.swarm import TAIL_MIN, Config, Fault, draw
 SEEDS = st.integers(0, 2**32)
 
 FIXED = {
-    "participate": "every member of the group keeps copies",
+    "participate": "every member of the group stores replicas",
     "weight": "covered by the placement tests",
     "zone": "drawn by `draw`, for all nodes together",
     "memory": "covered by the tests of a full store",
@@ -27,13 +27,13 @@ FIXED = {
     "transfer_rate": "lowered by `draw`, for rollouts only",
     "uncommitted_bytes_max": "reached only with entries of megabytes",
     "snapshot_after_bytes": "`snapshot_after_entries` is always reached first",
-    "voters": "drawn by `draw`, for whole nodes only",
-    "learners": "drawn by `draw`, for whole nodes only",
+    "voters": "drawn by `draw`, for full nodes only",
+    "learners": "drawn by `draw`, for full nodes only",
     "evidence": "read by the driver, not by the core",
     "probe_timeout_min": "must not exceed the drawn maximum",
     "suspicion_factor": "the accuracy guarantee depends on it",
     "refused_wait": "the accuracy guarantee depends on it",
-    "reconnect_timeout": "longer than any world",
+    "reconnect_timeout": "longer than any run",
     "leave_timeout": "read by the driver, not by the core",
 }
 """Settings that keep their default, with the reason."""

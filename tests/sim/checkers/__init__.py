@@ -1,1 +1,1 @@
-"""Checks of the invariants, one module per subsystem."""
+"""Invariant checkers, one module per subsystem."""

@@ -1,9 +1,9 @@
-"""Checks accounts and logins of users.
+"""Checks user accounts and logins.
 
 | invariant | meaning |
 |---|---|
 | auth.refreshed_again | a refresh token is exchanged for new tokens at most twice |
-| auth.revoked | a node that has applied the end of a login refuses its access tokens |
+| auth.revoked | a node that has applied the revocation of a login rejects its access tokens |
 | auth.account_lost | at the end, each node has all accounts |
 """
 
@@ -16,32 +16,32 @@ from microos.testing._sim.simulation import Simulation
 
 
 class AuthChecker:
-    """Checks the accounts of one world. Revisions are those of `AuthMachine`."""
+    """Checks the accounts of one run. Revisions refer to `AuthMachine`."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self._refreshed: Counter[str] = Counter()
-        """How often each refresh token was exchanged."""
+        """How many times each refresh token has been exchanged."""
         self._ended: dict[str, int] = {}
-        """By access token: a revision at which it had ended."""
+        """For each revoked access token, a revision by which it had been revoked."""
         self._accounts: dict[str, None] = {}
 
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", f"auth.{invariant}", detail)
 
     def created(self, account: str) -> None:
-        """Note that an account exists."""
+        """Record that an account exists."""
         self._accounts[account] = None
 
     def refreshed(self, token: str) -> None:
-        """Check a refresh token for which a program has got new tokens."""
+        """Check a refresh token that an application has just exchanged for new tokens."""
         self._sim.sometimes("auth.refreshed")
         self._refreshed[token] += 1
         if self._refreshed[token] > 2:
-            self._fail("refreshed_again", f"{token} was accepted again and again")
+            self._fail("refreshed_again", f"{token} was accepted more than twice")
 
     def ended(self, tokens: Collection[str], revision: int) -> None:
-        """Note that the login of these access tokens has ended."""
+        """Record that the login behind these access tokens has been revoked."""
         self._sim.sometimes("auth.ended")
         for token in tokens:
             self._ended.setdefault(token, revision)
@@ -50,10 +50,10 @@ class AuthChecker:
         """Check the access tokens that a node accepts at a revision."""
         for token in tokens:
             if self._ended.get(token, revision + 1) <= revision:
-                self._fail("revoked", f"{node} accepts a token whose login has ended")
+                self._fail("revoked", f"{node} accepts a token whose login has been revoked")
 
     def final(self, node: str, accounts: Collection[str]) -> None:
-        """Check the accounts that a node has at the end."""
+        """Check that a node has every account at the end of the run."""
         lost = self._accounts.keys() - set(accounts)
         if lost:
             self._fail("account_lost", f"{node} lacks {sorted(lost)}")

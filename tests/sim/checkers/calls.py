@@ -1,11 +1,11 @@
-"""Invariants of calls between processes, checked from the view of the users.
+"""Invariants of calls between processes, checked from the callers' point of view.
 
 | invariant | meaning |
 |---|---|
-| rpc.answer | a call gets the answer to this call, from the called node |
+| rpc.answer | a call gets its own response, from the node that was called |
 | rpc.once | a handler starts at most once per call; for an idempotent call, once per attempt |
 | rpc.no_effect | no handler starts for a call that failed with `UnavailableError` |
-| rpc.deadline | every call ends by its deadline if the caller's process runs |
+| rpc.deadline | every call ends by its deadline if the caller's process is running |
 | rpc.service | calls succeed in the quiet tail |
 """
 
@@ -18,7 +18,7 @@ from tests.sim.workloads.store_history import SUFFICIENT_TIMEOUT, CallOperation
 
 
 class CallChecker:
-    """Checks the calls of one world."""
+    """Checks the calls of one run."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
@@ -28,12 +28,12 @@ class CallChecker:
         self._sim.fail(kind, f"rpc.{invariant}", detail)
 
     def began(self, operation: CallOperation) -> None:
-        """Number a call and add it to the history."""
+        """Assign a number to a call and add it to the history."""
         operation.number = len(self.history)
         self.history.append(operation)
 
     def handled(self, number: int, callee: str) -> None:
-        """Check a call for which a handler has started on the node `callee`."""
+        """Check a call whose handler has just started on node `callee`."""
         operation = self.history[number]
         operation.begun += 1
         if operation.callee != callee:  # Both are empty if the router selected the instance.
@@ -44,10 +44,10 @@ class CallChecker:
             self._fail("no_effect", f"a handler started after the failure of {operation}")
 
     def ended(self, operation: CallOperation, answer: tuple[int, str] | None) -> None:
-        """Check a call that has ended.
+        """Check a completed call.
 
         Args:
-            answer: The number of the call and the node in the answer, if there is one.
+            response: The call number and node name in the response, if there was one.
         """
         operation.ended_ns = self._sim.now
         self._sim.sometimes(f"call.{operation.outcome}")
@@ -55,14 +55,15 @@ class CallChecker:
         if operation.outcome == "unavailable" and operation.begun:
             self._fail("no_effect", f"a handler started for {operation}")
         if answer not in (None, (operation.number, operation.callee)):
-            self._fail("answer", f"{operation} got the answer of (call, node) {answer}")
+            self._fail("answer", f"{operation} got the response for (call, node) {answer}")
 
     def final(self, since_ns: int, running: Mapping[str, float]) -> None:
         """Check the history at the end of the quiet tail.
 
         Args:
-            since_ns: Calls that began later must have succeeded.
-            running: Running processes (node and boot), and the end of their last disturbance [ns].
+            since_ns: Calls that started after this time must have succeeded.
+            running: Maps each running process (node and boot) to the end of its last fault, in
+                nanoseconds.
         """
         for operation in self.history:
             self._overdue(operation, running)

@@ -1,4 +1,4 @@
-"""Invariants of the nodes of a scenario, checked at every note.
+"""Invariants of the nodes in a scenario, checked on every diagnostic event.
 
 | invariant | meaning |
 |---|---|
@@ -7,7 +7,7 @@
 | gossip.left_is_not_dead | a node that left cleanly is never reported dead |
 | gossip.forgotten | see `membership.py` |
 
-Several clusters may exist in one scenario. So terms and indexes are stored per cluster and epoch.
+A scenario may contain several clusters, so terms and indexes are tracked per cluster and epoch.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from tests.sim.checkers.raft import DIGEST_EVERY
 
 
 class Note(msgspec.Struct, frozen=True):
-    """An observation that a node has reported."""
+    """A diagnostic event, with the time and the process that emitted it."""
 
     at: float
-    """World time [s]."""
+    """Simulation time in seconds."""
     node: int
     boot: int
     source: str
@@ -57,7 +57,7 @@ class ClusterChecks:
         self._departed = departed
 
     def note(self, note: Note) -> None:
-        """Check a note and the state of the node that reported it."""
+        """Check a diagnostic event and the state of the node that emitted it."""
         if note.source == "gossip":
             self._gossip.noted(f"n{note.node}", note.boot, note.what)
         match note.what:
@@ -90,7 +90,7 @@ class ClusterChecks:
         applied, digest = state
         has_log, group = node._kernel.log.is_local, node._kernel.log.group
         if not has_log and group is not None:
-            # It lacks the machine of events, and has results of that only from snapshots.
+            # It lacks the event state machine, whose results reach it only through snapshots.
             digest = xxh3(b"".join(group.machines.snapshot_only(group.machines._machines)))
         key = (self._cluster[number], applied, has_log)
         other = self._digests.setdefault(key, (number, digest))

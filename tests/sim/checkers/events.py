@@ -1,16 +1,16 @@
-"""Checks durable events: their log, and the groups that handle them.
+"""Checks durable events: the event log and its consumer groups.
 
 | invariant | meaning |
 |---|---|
-| event.once | a topic has one event with an id, however often it was published |
-| event.acknowledged | an event is where the answer to its publisher says |
-| event.order | an event begins after all earlier ones with its key were handled |
-| event.overlap | two events with one key are never handled at once |
-| event.reported | a group counts only those events as handled whose handler has returned |
-| event.blocked | a partition with open events never rests for long |
+| event.once | an event ID appears once per topic, however often it was published |
+| event.acknowledged | an event is at the position acknowledged to its publisher |
+| event.order | an event is delivered only after all earlier ones with its key are processed |
+| event.overlap | two events with the same key are never processed concurrently |
+| event.reported | committed offsets cover only events whose handler has returned |
+| event.blocked | a partition with pending events never stays idle for long |
 | event.missing | at the end, each node can read all events |
 
-It follows the committed log, so it knows each event as soon as one member has applied it.
+The checker tracks the committed log, so it sees each event as soon as one member has applied it.
 """
 
 from __future__ import annotations
@@ -38,20 +38,22 @@ from microos.raft.entry import EntryKind, RaftEntry, decode_command
 from microos.testing._sim.simulation import SECOND, Simulation
 
 RESTS = 5 * SECOND
-"""Longest time without a handler in a partition with open events, in the quiet tail [ns]. It covers
-the pause between two attempts, and the end of a session."""
+"""Nanoseconds that a lagging partition may stay idle during the quiet tail.
+
+This allows for the retry backoff and for a session to expire.
+"""
 
 _decode_event_command: Decoder[machine.Command] = Decoder(machine.Command)
 _decode_group_command: Decoder[group_machine.Command] = Decoder(group_machine.Command)
 
 
 class Owner(Protocol):
-    """A member of a group during one session."""
+    """A consumer, for the duration of one session."""
 
     name: str
 
     def is_sure(self) -> bool:
-        """Return whether its process runs and its session is valid."""
+        """Return whether its process is running and its session is valid."""
 
 
 class _Event(msgspec.Struct, frozen=True):
@@ -61,16 +63,16 @@ class _Event(msgspec.Struct, frozen=True):
 
 
 class _Group:
-    """The events that one group must handle."""
+    """The events that one consumer group has to process."""
 
     def __init__(self, patterns: tuple[str, ...]) -> None:
         self.patterns = patterns
         self.open: list[dict[int, _Event]] = [{} for _ in range(PARTITIONS)]
-        """By partition and position: events that are not handled yet."""
+        """Unprocessed events, by partition and position."""
         self.running: dict[int, tuple[Owner, int]] = {}
-        """By key: the owner that handles an event, and the position of the event."""
+        """For each key being processed, the consumer and the position of the event."""
         self.active_ns = [0] * PARTITIONS
-        """By partition: when it last began or ended an event, or got an owner."""
+        """When each partition last started or finished an event, or was assigned."""
         self.owners: list[ConsumerId | None] = [None] * PARTITIONS
 
     def add(self, event: _Event, now: int) -> None:
@@ -82,19 +84,19 @@ class _Group:
 
 
 class EventChecker:
-    """Checks the events of one world.
+    """Checks the events of one run.
 
     Args:
-        groups: The machine of the checker's oracle.
+        groups: The oracle's consumer group state machine.
     """
 
     def __init__(self, sim: Simulation, groups: GroupMachine) -> None:
         self._sim = sim
         self._machine = groups
         self._positions: dict[tuple[str, str], int] = {}
-        """By topic and id."""
+        """Event positions, by topic and ID."""
         self._events: dict[int, _Event] = {}
-        """By position: all events that are still kept."""
+        """All retained events, by position."""
         self._last = 0
         self._groups: dict[str, _Group] = {}
 
@@ -104,7 +106,7 @@ class EventChecker:
     # Committed entries.
 
     def committed(self, entry: RaftEntry, done: ApplyResult) -> None:
-        """Follow one entry, which the oracle has just applied."""
+        """Track an entry that the oracle has just applied."""
         for _, event in done.events:
             if isinstance(event, GroupChanged) and event.group in self._groups:
                 self._moved(event.group)
@@ -112,7 +114,7 @@ class EventChecker:
             return
         command = decode_command(entry.data)
         if not command.session:
-            return  # It was refused, or belongs to the system.
+            return  # The command was rejected, or is a system command.
         if command.machine == machine.NUMBER:
             body = _decode_event_command(command.body)
             answer = machine.EventMachine.decode_result(done.result)
@@ -148,7 +150,7 @@ class EventChecker:
             self._sim.sometimes("event.dead_letter")
 
     def _removed(self, last: int) -> None:
-        """Forget the events that are no longer kept."""
+        """Drop the events that are no longer retained."""
         for position in [position for position in self._events if position <= last]:
             event = self._events.pop(position)
             for group in self._groups.values():
@@ -164,7 +166,7 @@ class EventChecker:
             self._moved(join.group)
 
     def _moved(self, name: str) -> None:
-        """Note which partitions have a new owner."""
+        """Record which partitions have been reassigned."""
         group = self._groups[name]
         for number, partition in enumerate(self._machine.groups[name].partitions):
             if group.owners[number] != partition.owner:
@@ -172,7 +174,7 @@ class EventChecker:
                 group.active_ns[number] = self._sim.now
 
     def _reported(self, report: CommitOffsets) -> None:
-        """Check that all events that the group counts as handled were handled."""
+        """Check that the committed offsets cover only events that were processed."""
         group = self._groups[report.group]
         is_handled = self._machine.groups[report.group].progress()
         for number in [progress.partition for progress in report.progress]:
@@ -192,14 +194,14 @@ class EventChecker:
     # Publishers and handlers.
 
     def acknowledged(self, topic: str, id: str, position: int | None = None) -> None:
-        """Check the answer to a publisher."""
+        """Check the acknowledgment that a publisher received."""
         self._sim.sometimes("event.published")
         found = self._positions.get((topic, id))
         if found is None or position not in (None, found):
             self._fail("safety", "acknowledged", f"{topic} {id}: expected {position}, is {found}")
 
     def begins(self, owner: Owner, name: str, position: int, key: int) -> None:
-        """Check an event that a handler of a group gets now."""
+        """Check an event that is being delivered to a consumer's handler."""
         group = self._groups[name]
         earlier = [
             event.position
@@ -207,19 +209,19 @@ class EventChecker:
             if event.key == key and event.position < position
         ]
         if earlier:
-            self._fail("safety", "order", f"{owner.name} begins {position} before {earlier}")
+            self._fail("safety", "order", f"{owner.name} starts {position} before {earlier}")
         other, running = group.running.get(key, (owner, position))
         if other.is_sure() and (other is not owner or running != position):
             self._fail(
                 "safety",
                 "overlap",
-                f"{owner.name} begins {position} while {other.name} handles {running}",
+                f"{owner.name} starts {position} while {other.name} handles {running}",
             )
         group.running[key] = owner, position
         group.active_ns[key % PARTITIONS] = self._sim.now
 
     def ended(self, owner: Owner, name: str, position: int, key: int, *, is_handled: bool) -> None:
-        """Note that a handler has returned, or has raised or was cancelled."""
+        """Record that a handler has returned, raised, or been cancelled."""
         group = self._groups[name]
         if group.running.get(key) == (owner, position):
             del group.running[key]
@@ -228,16 +230,16 @@ class EventChecker:
             self._sim.sometimes("event.handled")
             group.open[key % PARTITIONS].pop(position, None)
 
-    # The end.
+    # Final checks.
 
     def kept(self, pattern: str) -> set[int]:
-        """Return the positions of the selected events that are still kept."""
+        """Return the positions of the retained events that match `pattern`."""
         return {
             event.position for event in self._events.values() if topic_matches(pattern, event.topic)
         }
 
     def readable(self, node: str, missing: Collection[int]) -> None:
-        """Check that a node has read all events, except `missing`."""
+        """Fail if a node was unable to read the events at the `missing` positions."""
         if missing:
             self._fail("safety", "missing", f"{node} cannot read {sorted(missing)}")
 
@@ -245,7 +247,7 @@ class EventChecker:
         """Check that no event blocks its partition.
 
         Args:
-            outside: Sessions of nodes that no longer get the log. Their partitions are left out.
+            outside: Sessions of nodes that no longer receive the log. Their partitions are skipped.
         """
         for name, group in self._groups.items():
             for number, events in enumerate(group.open):
@@ -254,6 +256,6 @@ class EventChecker:
                     self._fail(
                         "liveness",
                         "blocked",
-                        f"partition {number} of {name} rests for {rests / SECOND:.1f} s; "
-                        f"open: {sorted(events)}",
+                        f"partition {number} of {name} has been idle for {rests / SECOND:.1f} s; "
+                        f"pending: {sorted(events)}",
                     )

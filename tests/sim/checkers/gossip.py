@@ -23,7 +23,7 @@ class GossipChecker:
     """Checks one gossip group.
 
     Args:
-        gossips: Return the drivers of all running members.
+        gossips: Returns the drivers of all running members.
     """
 
     def __init__(self, sim: Simulation, gossips: Callable[[], Sequence[SimGossipDriver]]) -> None:
@@ -31,16 +31,17 @@ class GossipChecker:
         self._gossips = gossips
         self._known: dict[tuple[NodeId, int, NodeId], int] = {}
         self.settled_ns: int | None = None
-        """From this time on, no running member may be declared dead [ns]."""
+        """From this time on, no running member may be declared dead."""
 
     def noted(self, name: str, note: object) -> None:
-        """Check a note of the process `name`."""
+        """Check a diagnostic event from the process `name`."""
         if isinstance(note, MemberDied) and self.settled_ns is not None:
             for gossip in self._gossips():
                 running = gossip.host.id == note.node_id and gossip.boot == note.boot
                 if running and self._sim.now >= self.settled_ns:
                     self._fail(
-                        "accuracy", f"{name} declares {gossip.host.name} dead, which runs: {note}"
+                        "accuracy",
+                        f"{name} declares {gossip.host.name} dead while it is running: {note}",
                     )
 
     def sample(self) -> None:
@@ -57,7 +58,7 @@ class GossipChecker:
         """Check that all member tables are correct.
 
         Args:
-            gone: Members that have crashed for good.
+            gone: Members that have crashed permanently.
         """
         gossips = self._gossips()
         running = {r.host.id: (r.boot, _record(r), MemberState.ALIVE) for r in gossips}

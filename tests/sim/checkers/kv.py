@@ -1,4 +1,4 @@
-"""Invariants of the store, checked on the history of its users and on the state of its cores.
+"""Invariants of the KV store, checked against the operation history and the state of the cores.
 
 | invariant | meaning |
 |---|---|
@@ -11,18 +11,18 @@
 | kv.no_effect | a value is never read if its write failed without effect |
 | kv.provenance | every value read was written to this key; a version has one value |
 | kv.version | readers see a value under the version that its writer got |
-| kv.all_clear | no node reports full replication while a copy is missing |
-| kv.settled_early | new owners take a slot over only after a quorum of them has complete copies |
-| kv.settled | at the end every slot has settled owners that run |
-| kv.copies, kv.lost | at the end all copies are equal, and no acknowledged write is lost |
+| kv.all_clear | no node reports full replication while a replica is missing |
+| kv.settled_early | new owners take over a slot only after a quorum of them is in sync |
+| kv.settled | at the end every slot has settled on running owners |
+| kv.copies, kv.lost | at the end all replicas agree, and no acknowledged write is lost |
 | kv.service, kv.deadline | operations succeed in the quiet tail; each ends by its deadline |
 
-The rules apply to operations at `quorum` only. `kv.hidden` implies most of the others and finds a
-violation at once, before any client reads. The version must be in every read quorum, on any node's
-view of the ring. So two disjoint quorums can never exist.
+The rules apply to operations at `quorum` only. `kv.hidden` implies most of the others and detects a
+violation immediately, before any client reads. It requires the version to be in every read quorum
+under every node's view of the ring, which rules out disjoint quorums.
 
-The store keeps its data in memory. A slot may lose data if a write quorum of its owners ends
-before new owners replace them. Operations that began before the end of such a loss are exempt.
+The store is in memory, so a slot may lose data if a write quorum of its owners crashes before being
+replaced. Operations that started before the slot recovered are exempt from the checks.
 """
 
 from __future__ import annotations
@@ -41,24 +41,24 @@ from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 from tests.sim.workloads.store_history import KvOperation, place_of
 
 REPORTED = 12
-"""Number of earlier operations in the report of an impossible one."""
+"""How many preceding operations a linearizability failure lists."""
 
 TTL_SHARE = 0.9
-"""A value may expire after this share of its time to live, because clocks drift."""
+"""Fraction of its TTL after which a value may expire, allowing for clock drift."""
 
 CHECK_EVERY = SECOND // 4
-"""Time between two checks of the replication state that nodes report [ns]."""
+"""Nanoseconds between checks of the replication status that nodes report."""
 
 Known = tuple[int, KvOperation]
 """A version and the operation that wrote or read it."""
 
 
 class KvChecker:
-    """Checks the store of one world.
+    """Checks the KV store of one run.
 
     Args:
         keys: All keys that the workload uses.
-        cores: Return the store cores of all running processes.
+        cores: Returns the store cores of all running processes.
     """
 
     def __init__(
@@ -76,21 +76,21 @@ class KvChecker:
         self.state = RingState()
         """The committed state of the ring."""
         self._gone: dict[ReplicaOwner, int] = {}
-        """Owners whose process has ended, with the time of its end [ns]."""
+        """Owners whose process has exited, with the exit time in nanoseconds."""
         self._epochs: dict[int, int] = {}
-        """The commit time of each ring epoch [ns]."""
+        """The commit time of each ring epoch, in nanoseconds."""
         self._lost_until: dict[int, float] = {}
-        """By slot: the end of its latest data loss [ns]; inf while the loss lasts."""
+        """When each slot's latest data loss ended, in nanoseconds, or inf if it is ongoing."""
         self._ends: dict[bytes, list[int]] = {key: [] for key in keys}
-        """By key: the end times of its checked operations, ascending [ns]."""
+        """For each key, the end times of its checked operations in ascending order."""
         self._newest: dict[bytes, list[Known]] = {key: [] for key in keys}
-        """By key: the highest version known at each of these times."""
+        """For each key, the highest version known at each of those times."""
         self._value_of: dict[tuple[bytes, int], int] = {}
-        """By key and version: the value, which is the number of the operation that wrote it."""
+        """Maps a key and version to its value, the number of the operation that wrote it."""
         self._replaced_by: dict[tuple[bytes, int], KvOperation] = {}
-        """By key and version: the conditional write that replaced this version."""
+        """Maps a key and version to the conditional write that replaced it."""
         self._seen: dict[int, KvOperation] = {}
-        """By value: the first operation that read it."""
+        """Maps each value to the first operation that read it."""
         sim.after(CHECK_EVERY, self._check_reported_copies)
 
     def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
@@ -99,7 +99,7 @@ class KvChecker:
     # The ring and its owners.
 
     def moved(self, state: RingState) -> None:
-        """Handle a committed change of the ring."""
+        """Handle a committed ring change."""
         if state is not self.state:
             if state.number != self.state.number:
                 self._sim.sometimes("ring.epoch")
@@ -111,23 +111,23 @@ class KvChecker:
             self._find_losses()
 
     def _check_new_owners(self, slot: int) -> None:
-        """Check `kv.settled_early`. Owners whose process has ended count as complete."""
+        """Check `kv.settled_early`. Owners whose process has exited count as in sync."""
         row, cores = self.state.current[slot], self._store_cores()
         partial = [
             owner for owner in row if owner in cores and not cores[owner].replica.is_in_sync(slot)
         ]
         if len(row) - len(partial) < quorum_size(len(row)):
-            self._fail("settled_early", f"slot {slot}: the copies of {partial} are not complete")
+            self._fail("settled_early", f"slot {slot}: the replicas on {partial} are not in sync")
 
     def crashed(self, owner: ReplicaOwner) -> None:
         self._gone[owner] = self._sim.now
         self._find_losses()
 
     def _check_reported_copies(self) -> None:
-        """Compare the replication state that each node reports with the real one.
+        """Compare the replication status that each node reports with the actual one.
 
-        A node may not have noticed the death of an owner yet. But it must know of all deaths
-        before the start of its ring epoch.
+        A node may not have detected a recent failure yet, but it must account for every owner that
+        died before its ring epoch began.
         """
         self._sim.after(CHECK_EVERY, self._check_reported_copies)
         cores = self._store_cores()
@@ -144,7 +144,7 @@ class KvChecker:
                     missing = other.ring.number <= epoch and other.in_sync_epoch < epoch
                 if missing:
                     self._fail(
-                        "all_clear", f"{core.me} in ring epoch {epoch}: {owner} lacks copies"
+                        "all_clear", f"{core.me} in ring epoch {epoch}: {owner} lacks replicas"
                     )
 
     def _find_losses(self) -> None:
@@ -168,13 +168,13 @@ class KvChecker:
     # Operations.
 
     def began(self, operation: KvOperation) -> None:
-        """Number an operation and add it to the history."""
+        """Assign a number to an operation and add it to the history."""
         operation.number = len(self.history)
         self.history.append(operation)
         self._operations[operation.key].append(operation)
 
     def ended(self, operation: KvOperation) -> None:
-        """Check an operation that has ended."""
+        """Check a completed operation."""
         operation.ended_ns = self._sim.now
         what = f"{operation.kind} {operation.outcome}"
         self._sim.sometimes(f"kv.{what}")
@@ -267,7 +267,7 @@ class KvChecker:
         if operation.version > best[0]:
             writer = operation
             if operation.found is not None and not operation.is_gone:
-                writer = self.history[operation.found]  # Only the write has the time to live.
+                writer = self.history[operation.found]  # Only the write records the TTL.
             best = (operation.version, writer)
         ends.append(operation.ended_ns)
         newest.append(best)
@@ -318,7 +318,8 @@ class KvChecker:
                     return False
                 replica = core.replica
                 if replica.ring.positions[slot] > revision:
-                    return False  # It refuses the request, and the reader uses the newer ring.
+                    # It rejects the request, and the reader retries on the newer ring.
+                    return False
                 if votes and (slot not in replica.synced or replica.ring.revision < revision):
                     return False
                 kept = replica.store.get(slot, name, 0)
@@ -339,7 +340,7 @@ class KvChecker:
                 self._fail("hidden", detail)
                 return
 
-    # At the end.
+    # Final checks.
 
     def _linearizable(self, key: bytes) -> None:
         """Check that the history of a key is linearizable, independently of versions."""
@@ -354,10 +355,11 @@ class KvChecker:
             self._fail("linearizable", f"{impossible.label}, after\n  {recent}", "linearizability")
 
     def overdue(self, running: Mapping[str, float]) -> None:
-        """Check that every operation of a running process has ended by its deadline.
+        """Check that every operation of a running process has finished by its deadline.
 
         Args:
-            running: Running processes (node and boot), and the end of their last disturbance [ns].
+            running: Maps each running process (node and boot) to the end of its last fault, in
+                nanoseconds.
         """
         for operation in self.history:
             since = running.get(operation.client.rpartition(".")[0])
@@ -367,10 +369,10 @@ class KvChecker:
                     self._fail("deadline", f"{operation} has not ended", "liveness")
 
     def final(self, since_ns: int, nodes: Sequence[str]) -> None:
-        """Check the history and all copies at the end of the quiet tail.
+        """Check the history and all replicas at the end of the quiet tail.
 
         Args:
-            since_ns: Operations that began later must have succeeded.
+            since_ns: Operations that started after this time must have succeeded.
             nodes: Names of the nodes that have not left.
         """
         cores = self._store_cores()
@@ -412,12 +414,12 @@ class KvChecker:
 
 
 def steps_of(operations: Sequence[KvOperation], since_ns: float = -1) -> Iterator[Step]:
-    """Convert the operations on one key into steps of the linearizability checker.
+    """Convert the operations on one key into steps for the linearizability checker.
 
     Args:
-        operations: All operations on the key. None may have consistency level `one`.
-        since_ns: End of the latest data loss. Of earlier operations only the writes count, and
-            they may take effect at any time.
+        operations: All operations on the key, none of which may use consistency level `one`.
+        since_ns: When the latest data loss ended. Earlier reads are ignored, and earlier writes may
+            take effect at any time.
     """
     value_of: dict[int, Hashable] = {0: None}
     for o in operations:
@@ -440,6 +442,6 @@ def steps_of(operations: Sequence[KvOperation], since_ns: float = -1) -> Iterato
             leaves = o.number if o.kind == "put" else None
             yield Step(begun=begun, ended=ended, requires=requires, leaves=leaves, label=str(o))
             if o.ttl_ms:
-                # Owners measure the time to live by clocks that drift.
+                # Owners measure the TTL on clocks that drift.
                 end = begun + o.ttl_ms * TTL_SHARE * MILLISECOND
                 yield Step(begun=end, requires=o.number, leaves=None, repeats=True)

@@ -1,22 +1,22 @@
 """Decides whether the history of one key is linearizable.
 
-A key is a register. Each operation is a `Step`: the value that it requires and the value that it
-leaves. The history is linearizable if each step can take effect at one instant between its begin
-and its end, and finds the value it requires there.
+The key is modeled as a register, and each operation as a `Step` that requires one value and leaves
+another. A history is linearizable if every step can take effect at some instant between its
+invocation and its response, and find the value that it requires.
 
-The search follows time. It keeps every *order* that is still possible. An order consists of the
-steps that have taken effect but not ended, and of the current value. A step takes effect as late
-as possible: when it ends, or when the end of another step requires its value. Three facts keep
-the number of orders small:
+The search advances through time, tracking every *order* that is still possible. An order consists
+of the current value and the pending steps that have already taken effect. Steps take effect as late
+as possible: when they end, or when another step that needs their value ends. Three observations
+keep the number of orders small:
 
-- No value is written twice. So a value can be replaced only after every step that requires it has
-  taken effect.
-- A read, or a write whose value no step requires, takes effect as early as possible. This rules
-  out no valid order.
-- A step with an unknown outcome takes effect only if another step requires its value.
+- Values are unique, so a value can be overwritten only after every step that requires it has taken
+  effect.
+- Reads, and writes whose value is never read, can take effect as early as possible without ruling
+  out any valid order.
+- A step with an unknown outcome needs to take effect only if another step requires its value.
 
-Sources: Wing and Gong, "Testing and Verifying Concurrent Objects" (JPDC 1993); Lowe, "Testing
-for Linearizability" (Concurrency and Computation 2017), whose just-in-time search this is.
+Sources: Wing and Gong, "Testing and Verifying Concurrent Objects" (JPDC 1993). The just-in-time
+search is from Lowe, "Testing for Linearizability" (Concurrency and Computation 2017).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Mark(Enum):
     """Special values of `Step.requires` and `Step.leaves`."""
 
     ANY = auto()
-    """The step accepts every value."""
+    """The step accepts any value."""
     SAME = auto()
     """The step does not change the value."""
     UNREAD = auto()
@@ -62,7 +62,9 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     begun: float
     ended: float = inf
-    """inf: the outcome is unknown. The step may take effect at any later time, or never."""
+    """inf if the outcome is unknown, in which case the step may take effect at any time or
+    never.
+    """
     requires: Hashable = ANY
     leaves: Hashable = SAME
     repeats: bool = False
@@ -78,8 +80,8 @@ Order = tuple[frozenset[int], Hashable]
 def first_impossible(history: Iterable[Step]) -> Step | None:
     """Return the first step whose result is impossible, or None if the history is linearizable.
 
-    The key is absent at first. Cost: linear in the length of the history, exponential in the
-    number of concurrent writes whose values were read.
+    The key is initially absent. The cost is linear in the length of the history, and exponential in
+    the number of concurrent writes whose values were read.
     """
     steps = list(history)
     if _Search(_bounded(steps)).succeeds():
@@ -104,10 +106,10 @@ def _until(instant: float, steps: list[Step]) -> list[Step]:
 
 
 def _bounded(steps: list[Step]) -> list[Step]:
-    """Bound the end of writes with unknown outcome, and drop those that had no visible effect.
+    """Bound the end time of writes with an unknown outcome, and drop those with no visible effect.
 
-    A write took effect before any step that found its value ended. If no step found the value, the
-    write can be dropped. The exception is a value that expired: its write acts as a delete.
+    A write must have taken effect before the end of any step that observed its value. A write that
+    was never observed can be dropped, unless its value expired, in which case it acts as a delete.
     """
     found: dict[Hashable, float] = {}
     expired: dict[Hashable, float] = {}
@@ -136,17 +138,17 @@ def _bounded(steps: list[Step]) -> list[Step]:
 
 
 class Placed(NamedTuple):
-    """An operation and its place in a log."""
+    """An operation and its position in a log."""
 
     operation: Any
-    """With the attributes `called_ns` and `returned_ns`."""
+    """Any object with `called_ns` and `returned_ns` attributes."""
     place: int
     name: str = ""
-    """The object whose operations the log orders; empty: it orders all."""
+    """The object that the operation applies to, or empty if the log orders all operations."""
 
 
 def disorder(placed: Sequence[Placed]) -> str:
-    """Describe an operation that is in the log before one that had ended when it began, or ""."""
+    """Describe the first violation of real-time order in the log, or return an empty string."""
     returned = [p for p in placed if p.operation.returned_ns is not None]
     returned.sort(key=lambda p: p.operation.returned_ns)
     highest: dict[str, int] = {}
@@ -165,14 +167,14 @@ def disorder(placed: Sequence[Placed]) -> str:
 
 
 class _Search:
-    """The search through one history."""
+    """The search state for one history."""
 
     def __init__(self, steps: list[Step]) -> None:
         self._steps = steps
         self._pending: dict[int, Step] = {}
         """Steps that have begun but not ended, by number."""
         self._requiring: dict[Hashable, set[int]] = {}
-        """By value: the steps that require it and have not ended."""
+        """For each value, the unfinished steps that require it."""
         for number, step in enumerate(steps):
             if step.ended < inf:
                 self._requiring.setdefault(step.requires, set()).add(number)
@@ -199,7 +201,7 @@ class _Search:
         return True
 
     def _after(self, number: int, orders: set[Order]) -> set[Order]:
-        """Return all orders in which step `number` has taken effect, and end this step."""
+        """Finish step `number`, and return all orders in which it has taken effect."""
         after: set[Order] = set()
         seen = set(orders)
         todo = list(orders)
@@ -244,7 +246,7 @@ class _Search:
         )
 
     def _with_reads(self, done: frozenset[int], value: Hashable) -> Order:
-        """Let all pending reads that accept the value take effect."""
+        """Apply all pending reads that accept the value."""
         reads = [
             number
             for number, step in self._pending.items()

@@ -1,9 +1,9 @@
-"""Invariant `gossip.forgotten`: members remember dead members.
+"""Checks the `gossip.forgotten` invariant: members remember dead members.
 
-When a dead member returns, the others report it as `MemberRefuted` or `MemberRestarted`. They may report
-`MemberJoined` only after half of the time for which dead members are remembered. If a member is forgotten
-too early, old updates bring it back again and again. Also, no member tries to reconnect to it after
-a partition has healed.
+When a dead member returns, the others must report `MemberRefuted` or `MemberRestarted`. They may
+report `MemberJoined` only once half of the dead member's TTL has passed. A member that is forgotten
+too early keeps being resurrected by stale updates, and nobody tries to reconnect to it after a
+partition heals.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from microos.testing._sim.simulation import SECOND, Simulation
 
 
 class MembershipChecker:
-    """Checks the membership notes of one world.
+    """Checks the membership events of one run.
 
     Args:
-        lifetime: How long a dead member is remembered [s].
+        ttl: Seconds for which a dead member is remembered.
     """
 
     def __init__(self, sim: Simulation, lifetime: float) -> None:
         self._sim = sim
         self._lifetime = int(lifetime * SECOND)
         self._dead: dict[tuple[str, int, NodeId], int] = {}
-        """(observer, its boot, dead member): the time of `MemberDied` [ns]."""
+        """Maps (observer, observer's boot, dead member) to when `MemberDied` was emitted."""
 
     def noted(self, name: str, boot: int, note: object) -> None:
-        """Check a note of the process `name`."""
+        """Check a diagnostic event from the process `name`."""
         match note:
             case MemberDied(node):
                 self._dead[name, boot, node] = self._sim.now
@@ -41,7 +41,7 @@ class MembershipChecker:
                 self._dead.pop((name, boot, node), None)
             case MemberJoined(node):
                 since = self._dead.pop((name, boot, node), None)
-                # Half, because clocks drift and the update about the death may have been delayed.
+                # Allow half the TTL, because clocks drift and the update may have been delayed.
                 if since is not None and self._sim.now - since < self._lifetime // 2:
                     self._sim.fail(
                         "safety",

@@ -1,8 +1,8 @@
-"""Invariants of complete nodes: one log, a linearizable history, one owner per lock.
+"""Invariants of full nodes: a single log, a linearizable history, and mutual exclusion.
 
-At each `CommitAdvanced` note the checker reads the committed entries from the node. The first node to
-commit an index defines its entry. An oracle, a separate set of state machines, applies the entry
-at that instant. All other nodes must agree with it.
+On each `CommitAdvanced` event, the checker reads the newly committed entries from the node. The
+first node to commit an index defines its entry, and an oracle (a separate set of state machines)
+applies it immediately. All other nodes must agree with the oracle.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ def raft_of(node: Node) -> Raft | None:
 
 
 def core_of(node: Node) -> StoreCore | None:
-    """Return the store core of a node, or None if it is not running yet."""
+    """Return a node's store core, or None if it has not started yet."""
     return node.kv._driver._core
 
 
 class NodesChecker(LogChecker):
-    """Checks one world of layer `node`."""
+    """Checks one run of the `node` layer."""
 
     def __init__(
         self,
@@ -94,9 +94,9 @@ class NodesChecker(LogChecker):
         self._digest = 0, 0
         """The last index at which nodes were compared with the oracle, and its digest there."""
         self._written: dict[str, tuple[Index, int]] = {}
-        """By value: the index of its write and the version of the document."""
+        """Maps each value to the log index and document version of its write."""
         self._documents: dict[tuple[str, int], tuple[str, int]] = {}
-        """By name and version: the value and the revision."""
+        """Maps a document name and version to its value and revision."""
         self._last_token = 0
         self._grants: dict[tuple[str, int], None] = {}
 
@@ -188,7 +188,7 @@ class NodesChecker(LogChecker):
             )
 
     def _in_order(self, grant: LockGranted, queue: Sequence[tuple[int, int]]) -> None:
-        """Check that a new owner has overtaken no one in the queue of its lock."""
+        """Check that a new owner has not jumped the lock's queue."""
         me, lock = (grant.session, grant.owner), self._locks._locks[grant.namespace, grant.name]
         earlier = queue[: queue.index(me)] if me in queue else queue
         overtaken = [waiter for waiter in earlier if waiter in lock.waiters]
@@ -196,10 +196,10 @@ class NodesChecker(LogChecker):
             self._fail("safety", "sync.fifo", f"{grant} was made before {overtaken}")
 
     def abandoned(self, nodes: Iterable[Node]) -> dict[FencingToken, str]:
-        """Return locks whose owner runs but has left its `async with` block.
+        """Return the locks whose owner is running but has left its `async with` block.
 
-        Returns:
-            Names by fencing token. Every lock appears here shortly before its release.
+        The result maps fencing tokens to names. Every lock appears in it briefly just before it is
+        released.
         """
         running = {node._kernel.local.boot: node for node in nodes}
         found = {}
@@ -230,36 +230,36 @@ class NodesChecker(LogChecker):
         for index in range(max(covered + 1, raft.log.first_index), raft.log.stable + 1):
             promised = raft.log.term(Index(index))
             if terms.get(Index(index)) != promised:
-                detail = f"{name} has {terms.get(Index(index))} at {index}, promised {promised}"
+                detail = f"{name} has {terms.get(Index(index))} at {index}, expected {promised}"
                 self._fail("safety", "storage.entry_lost", detail)
                 return
         if covered < raft.log.first_index - 1:
-            detail = f"{name} has {covered}, promised {raft.log.first_index - 1}"
+            detail = f"{name} has {covered}, expected {raft.log.first_index - 1}"
             self._fail("safety", "storage.snapshot_lost", detail)
         hard, wanted = found.hard_state, raft._writes.submitted
         if not raft._writes.batches and (hard.term, hard.vote) != (wanted.term, wanted.vote):
-            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, promised {wanted}")
+            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, expected {wanted}")
 
-    # At the end.
+    # Final checks.
 
     def agrees(self, name: str, node: Node) -> None:
-        """Check that a node's state equals the oracle's, if it has applied as many entries.
+        """Check that a node's state equals the oracle's, if both have applied the same entries.
 
-        A digest of the oracle after every commit would take much of the time of a world. A
-        difference lasts, so a later call finds it as well.
+        Computing the oracle's digest after every commit would dominate the run time. Divergence
+        persists, so checking periodically is enough.
         """
         group, applied = node._kernel.log.group, self.oracle.applied
         if applied not in self.committed:
-            return  # The first snapshot has facts that the oracle lacks.
+            return  # The first snapshot contains data that the oracle lacks.
         if not isinstance(group, MemberGroup) or group.machines.applied != applied:
-            return  # It lags behind, or is a client, which lacks the machine of events.
+            return  # The node is lagging, or is a client and lacks the event state machine.
         if self._digest[0] != applied:
             self._digest = applied, self.oracle.digest()
         if self._digest[1] != group.machines.digest():
             self._fail("safety", "digest", f"{name} differs at {applied}")
 
     def final(self, history: list[Operation]) -> None:
-        """Check the history of the users against the log."""
+        """Check the users' history against the log."""
         self.events.final()
         placed: list[Placed] = []
         for operation in history:
@@ -282,7 +282,7 @@ class NodesChecker(LogChecker):
                 self._fail("linearizability", "set.result", f"{operation}, the log: {written}")
                 return
             placed.append(Placed(operation, written[0], operation.name))
-        elif operation.outcome in ("refused", "unavailable") and written is not None:
+        elif operation.outcome in ("rejected", "unavailable") and written is not None:
             self._fail("linearizability", "set.no_effect", f"{operation}, the log: {written}")
 
     def _read(self, operation: Operation, placed: list[Placed]) -> None:

@@ -1,11 +1,11 @@
-"""Invariants of a Raft group, checked at each event in constant time.
+"""Invariants of a Raft group, checked in constant time per event.
 
-They include the safety properties of the Raft paper (figure 3). The checker observes the members
-from outside: batches written and reported durable, messages, notes, applied entries and the
-result of each recovery.
+These include the safety properties in figure 3 of the Raft paper. The checker observes members from
+the outside, through the batches they write and sync, their messages and diagnostic events, the
+entries they apply, and the result of each recovery.
 
-The first member to apply an entry defines it as committed. An oracle, a separate set of state
-machines, applies the entry at that instant. All other members must agree with it.
+The first member to apply an entry defines it as committed, and an oracle (a separate set of state
+machines) applies it immediately. All other members must agree with the oracle.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class _Durable:
         return None
 
     def handed_term(self, index: int) -> Term | None:
-        """Return the term at `index` once all pending batches are durable; None: unknown."""
+        """Return the term at `index` once all pending batches are durable, or None if unknown."""
         for batch in reversed(self.pending):
             if batch.entries and index >= batch.entries[0].index:
                 place = index - batch.entries[0].index
@@ -71,7 +71,7 @@ class _Durable:
 
 
 class LogChecker:
-    """Follows the committed entries of one Raft group.
+    """Tracks the committed entries of one Raft group.
 
     Args:
         oracle: State machines in their initial state.
@@ -86,7 +86,7 @@ class LogChecker:
         self._leaders: dict[Term, str] = {}
 
     def _commit(self, name: str, entry: RaftEntry) -> ApplyResult | None:
-        """Let the oracle apply an entry when the first member commits it."""
+        """Apply an entry to the oracle when the first member commits it."""
         if entry.index != self.last_index + 1:
             detail = f"{name} commits {entry.index}, the last was {self.last_index}"
             self._sim.fail("safety", "raft.gap", detail)
@@ -132,7 +132,7 @@ class RaftChecker(LogChecker):
         self._durable: dict[NodeId, _Durable] = {}
         self._terms: dict[NodeId, Term] = {}
         self._configurations: dict[NodeId, Configuration] = {}
-        """The newest configuration of each member, at its last note."""
+        """Each member's latest configuration, as of its last diagnostic event."""
 
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", f"raft.{invariant}", detail)
@@ -143,7 +143,7 @@ class RaftChecker(LogChecker):
     # Storage.
 
     def bootstrapped(self, host: Host, mark: SnapshotMark, hard: HardState) -> None:
-        """Record the first state of a member that bootstraps the cluster."""
+        """Record the initial state of a member that bootstraps the cluster."""
         durable = self.durable_of(host)
         durable.offset, durable.hard = mark.index, hard
         if self._first_mark is None:
@@ -154,9 +154,10 @@ class RaftChecker(LogChecker):
         assert self._first_mark == mark
 
     def handed(self, host: Host, batch: PersistBatch) -> None:
-        """Check a batch handed to storage for log matching.
+        """Check the Log Matching property for a batch submitted to storage.
 
-        Entries with equal index and term are equal, and so are the terms before them.
+        Entries with the same index and term must be identical, and follow entries with the same
+        term.
         """
         durable = self.durable_of(host)
         previous = durable.handed_term(batch.entries[0].index - 1) if batch.entries else None
@@ -166,7 +167,9 @@ class RaftChecker(LogChecker):
                 key = (entry.index, entry.term)
                 known = self._entries.setdefault(key, (previous, entry))
                 if known != (previous, entry):
-                    self._fail("log_matching", f"{host.name} has {entry} where others {known[1]}")
+                    self._fail(
+                        "log_matching", f"{host.name} has {entry} where others have {known[1]}"
+                    )
             previous = entry.term
 
     def durable(self, host: Host, batch: PersistBatch) -> None:
@@ -177,7 +180,7 @@ class RaftChecker(LogChecker):
         durable.take(batch)
 
     def compacted(self, host: Host, mark: SnapshotMark) -> None:
-        """Record that a snapshot of the member has replaced its log up to `mark`."""
+        """Record that a member has compacted its log up to `mark`."""
         durable = self.durable_of(host)
         if mark.index > durable.offset:
             del durable.terms[: mark.index - durable.offset]
@@ -199,13 +202,13 @@ class RaftChecker(LogChecker):
                 self._fail(
                     "entry_lost",
                     f"{host.name} recovered {terms.get(Index(index))} at {index}, "
-                    f"promised {durable.term(index)}",
+                    f"expected {durable.term(index)}",
                 )
         hard, promised = found.hard_state, durable.hard
         if hard.term < promised.term:
-            self._fail("vote_lost", f"{host.name} recovered {hard}, promised {promised}")
+            self._fail("vote_lost", f"{host.name} recovered {hard}, expected {promised}")
         if hard.term == promised.term and promised.vote not in ("", hard.vote):
-            self._fail("vote_changed", f"{host.name} recovered {hard}, promised {promised}")
+            self._fail("vote_changed", f"{host.name} recovered {hard}, expected {promised}")
         # The recovered state is the durable state from now on. A term that was never reported
         # durable may be lost.
         self._terms[host.id] = hard.term
@@ -215,10 +218,10 @@ class RaftChecker(LogChecker):
         durable.offset = mark
         durable.terms = [e.term for e in found.entries if e.index > mark]
 
-    # Messages and notes.
+    # Messages and diagnostic events.
 
     def sent(self, host: Host, to: NodeId, message: Message) -> None:
-        """Check that a vote or acknowledgement is durable, and that no member votes twice."""
+        """Check that votes and acknowledgments are durable, and that no member votes twice."""
         if to == host.id:
             self._fail("message_to_oneself", f"{host.name} sends {message}")
         if isinstance(message, VoteResponse) and message.granted:
@@ -230,7 +233,7 @@ class RaftChecker(LogChecker):
             if message.index > durable.last:
                 self._fail(
                     "durability",
-                    f"{host.name} acknowledges {message.index}, durable is {durable.last}",
+                    f"{host.name} acknowledges {message.index}, but has persisted only {durable.last}",
                 )
 
     def _voted(self, host: Host, term: Term, candidate: NodeId) -> None:
@@ -239,7 +242,7 @@ class RaftChecker(LogChecker):
             self._fail("voted_twice", f"{host.name} in term {term}: {before}, then {candidate}")
         hard = self.durable_of(host).hard
         if hard.term < term or (hard.term == term and hard.vote != candidate):
-            self._fail("durability", f"{host.name} votes in {term}, durable is {hard}")
+            self._fail("durability", f"{host.name} votes in {term}, but has persisted only {hard}")
 
     def noted(self, host: Host, raft: Raft, note: Note) -> None:
         if raft.term < self._terms.get(host.id, 0):
@@ -255,7 +258,7 @@ class RaftChecker(LogChecker):
             self._on_majorities(configuration, note.index, raft.log.term(note.index))
 
     def _on_majorities(self, configuration: Configuration, index: Index, term: Term | None) -> None:
-        """Check that a committed entry is durable at a majority, of both parts if joint."""
+        """Check that a committed entry is durable on a majority (on both, in joint consensus)."""
         for voters in (configuration.voters, configuration.outgoing):
             holders = [n for n in voters if self._holds(n, index, term)]
             if voters and 2 * len(holders) <= len(voters):
@@ -317,10 +320,10 @@ class RaftChecker(LogChecker):
 
 
 def newest_before(term: Term, committed: Mapping[Index, RaftEntry], last: Index) -> Index:
-    """Return the highest committed index with an earlier term than `term`, or 0.
+    """Return the highest committed index from a term before `term`, or 0.
 
-    The leader of a term must have all entries up to this index. It may lack later ones: if its
-    votes were delayed, the leader of a later term may have committed entries already.
+    The leader of `term` must have all entries up to this index. It may lack later ones, because the
+    leader of a later term may already have committed entries while its votes were delayed.
     """
     while last in committed and committed[last].term >= term:
         last = Index(last - 1)

@@ -1,14 +1,14 @@
 """Checks the histories of config and lock operations against the committed log.
 
-The log gives an order of all operations, so linearizability needs no search. Two conditions prove
-it, in O(n log n):
+The log totally orders all operations, so linearizability can be verified in O(n log n) without a
+search. Two conditions suffice:
 
-- Every acknowledged result equals the result of a simple model that applies the log in order. The
-  model shares no code with the state machines.
-- No operation is in the log before an operation that had ended when it began.
+- Every acknowledged result matches that of a simple model that applies the log in order. The model
+  shares no code with the state machines.
+- The log respects real-time order: no operation precedes one that finished before it started.
 
-Locks are also checked in real time. At the instant a grant is first applied, no earlier owner may
-still use the lock.
+Locks are also checked as the run proceeds. When a grant is first applied, no previous owner may
+still be using the lock.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ _decode_change: Decoder[config.ConfigCommand] = Decoder(config.ConfigCommand)
 
 
 class Witness:
-    """Follows the committed log and checks histories against it.
+    """Tracks the committed log and checks histories against it.
 
     Args:
-        agents: Return the agents of all running processes.
+        agents: Returns the agents of all running processes.
     """
 
     def __init__(self, sim: Simulation, agents: Callable[[], list[Agent]]) -> None:
@@ -49,9 +49,9 @@ class Witness:
         self._agents = agents
         self._sessions: dict[int, None] = {}
         self._first: dict[tuple[int, int], tuple[Index, bytes | None]] = {}
-        """By session and sequence: the index where the command took effect, and its result."""
+        """Maps a session and sequence number to the command's log index and result."""
         self._versions: dict[str, list[tuple[Index, int]]] = {}
-        """By document: all (index, version); version 0 means deleted."""
+        """The (index, version) pairs of each document. Version 0 means deleted."""
         self._documents: dict[bytes, Index] = {}
         self._present: dict[str, bool] = {}
         self._counts: dict[str, int] = {}
@@ -62,7 +62,7 @@ class Witness:
     def _fail(self, kind: str, invariant: str, detail: str) -> None:
         self._sim.fail(kind, invariant, detail)
 
-    # Committed entries, each at the instant of its commit.
+    # Entries, processed as soon as they are committed.
 
     def committed(self, entry: RaftEntry, done: ApplyResult) -> None:
         for machine, event in done.events:
@@ -89,14 +89,14 @@ class Witness:
                     )
 
     def _command(self, entry: RaftEntry, command: LogCommand, done: ApplyResult) -> None:
-        """Check that a repeated command has no effect, and a new one the expected result."""
+        """Check that a duplicate command has no effect and a new one has the expected result."""
         key = (command.session, command.sequence)
         if key in self._first or command.session not in self._sessions:
             if done.events:
                 self._fail("safety", "exactly_once", f"{key} again at {entry.index}: {done.events}")
             return
         if _reason(done.result) == "answered":
-            # The client has given the command up, and a later one has overtaken it.
+            # The client abandoned this command, and a later one overtook it.
             self._first[key] = (entry.index, done.result)
             return
         expected: bytes | None = None
@@ -113,7 +113,7 @@ class Witness:
         self._first[key] = (entry.index, done.result)
 
     def _change(self, index: Index, body: bytes) -> bytes:
-        """Apply a config change to the model: a document is a version counter and a flag."""
+        """Apply a config change to the model, in which a document is a counter and a flag."""
         change = _decode_change(body)
         count = self._counts.get(change.name, 0)
         present = self._present.get(change.name, False)
@@ -163,7 +163,7 @@ class Witness:
                 self._fail("simulator", "witness", f"unknown event {event}")
 
     def _granted(self, name: str, owner: tuple[int, int], token: int) -> None:
-        """Check a grant: tokens increase over all locks, and waiters get the lock in order."""
+        """Check that fencing tokens increase across all locks and that grants are FIFO."""
         if token <= self._last_token:
             self._fail("safety", "sync.token", f"{name}: {token} after {self._last_token}")
         self._last_token = token
@@ -239,7 +239,7 @@ def _is_refused(result: bytes | None) -> bool:
 
 
 def _reason(result: bytes | None) -> str:
-    """Return the reason of a refusal, or an empty text."""
+    """Return the reason for a rejection, or an empty string."""
     return str(msgspec.msgpack.decode(result or b"")[2]) if _is_refused(result) else ""
 
 

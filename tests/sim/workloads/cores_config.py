@@ -1,14 +1,14 @@
-"""Workload of layer `cores` for sessions, config and locks, with a history of its operations.
+"""The session, config and lock workload of the `cores` layer, and its history.
 
-An `Agent` plays the sessions of a node and its users. It opens a session and keeps it alive at the
-leader. Its clients run one operation after another and record the results. An operation without a
-result keeps an unknown outcome.
+An `Agent` stands in for a node's session handling and its users. It opens a session and keeps it
+alive with the leader, while its clients run operations sequentially and record the results. An
+operation that gets no result has an unknown outcome.
 
 Keep-alives follow the rules of `_cluster/consensus/sessions.py`:
 
 - The leader acknowledges a keep-alive only after a read index round.
-- It acknowledges none after it has proposed the expiry of the session.
-- The owner's lease is shorter than the leader's timeout, by the possible clock drift.
+- It stops acknowledging them once it has proposed to expire the session.
+- The owner's lease is shorter than the leader's timeout by the maximum clock drift.
 """
 
 from __future__ import annotations
@@ -52,18 +52,18 @@ from tests.sim.member import Member
 AGENT = b"A"
 NAMESPACE = "sim"
 TIMEOUT_RATIO = 5.0
-"""Timeout of an operation, in election timeouts."""
+"""Operation timeout, as a multiple of the election timeout."""
 DRIFT_MAX = 0.10
 KEEP_ALIVES = 4
-"""Keep-alives sent per time to live of the session."""
+"""Keep-alives sent per session TTL."""
 SWEEPS = 8
-"""How often the leader looks for silent sessions per time to live."""
+"""How many times per TTL the leader checks for expired sessions."""
 
 
 class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
     session: SessionId
     sent: float
-    """On the clock of the owner [s]."""
+    """Send time in seconds, by the owner's clock."""
 
 
 class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -75,7 +75,7 @@ _decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAns
 
 
 class Kind(IntEnum):
-    """Kind of an operation."""
+    """The type of an operation."""
 
     PUT = 1
     DELETE = 2
@@ -84,7 +84,7 @@ class Kind(IntEnum):
     RELEASE = 5
     CANCEL = 6
     NODE = 7
-    """A command of the node itself."""
+    """A command issued by the node itself."""
 
 
 class Operation(msgspec.Struct):
@@ -97,12 +97,12 @@ class Operation(msgspec.Struct):
     session: SessionId = SessionId(0)
     sequence: int = 0
     returned_ns: int | None = None
-    """None: no result."""
+    """None if there was no result."""
     result: bytes | None = None
     index: Index = Index(0)
-    """Reads only: the applied index when the read was answered."""
+    """For reads, the applied index when the read was served."""
     version: int = 0
-    """Reads only: the version of the document; 0 if it does not exist."""
+    """For reads, the document's version, or 0 if it does not exist."""
 
 
 class Agent:
@@ -112,7 +112,7 @@ class Agent:
         self.host = host
         self.member = member
         self.held: dict[str, FencingToken] = {}
-        """The locks of this session, by name."""
+        """The locks held by this session, by name."""
         self._drawn = drawn = layer.config
         self._history = layer.history
         self._stop = layer.stop_ns
@@ -122,8 +122,8 @@ class Agent:
         self.session = NodeSession(SessionId(0), drawn.ttl, -inf, host.machine_clock.now)
         self._owner = 0
         self._waiting: dict[tuple[str, int], Parked] = {}
-        """By name and owner number: an unanswered request for a lock."""
-        # As leader.
+        """Pending lock requests, by name and owner number."""
+        # Leader state.
         self._term: Term | None = None
         self._heard: dict[SessionId, float] = {}
         self._expiring: dict[SessionId, None] = {}
@@ -134,7 +134,7 @@ class Agent:
     # The session.
 
     async def _live(self) -> None:
-        """Open one session after another, and keep each alive while clients use it."""
+        """Open a session, keep it alive, and open a new one whenever it is lost."""
         while True:
             await self._think()
             sent = self._now()
@@ -143,7 +143,7 @@ class Agent:
             answer = None if opened is None else decode_system_result(opened)
             if not isinstance(answer, OpenSessionResult):
                 continue
-            # Count from the time of sending: the leader counts from the later time of applying.
+            # Count from the send time, which is earlier than the apply time that the leader uses.
             session = self.session = NodeSession(
                 answer.session, self._drawn.ttl, sent + self._lease(), self.host.machine_clock.now
             )
@@ -256,15 +256,15 @@ class Agent:
     # Commands and reads.
 
     async def submit(self, machine: int, body: bytes) -> bytes:
-        """Commit a command of the node itself and return its result.
+        """Commit a command on behalf of the node and return its result.
 
         Raises:
-            UncertainError: The outcome is unknown.
+            UncertainError: If the outcome is unknown.
         """
         client = f"{self.host.name}.{self.host.boot}.node"
         result = await self._do(Kind.NODE, client, f"machine {machine}", machine, body)
         if result is None:
-            raise UncertainError("the command was not answered in time")
+            raise UncertainError("the command timed out")
         return result
 
     async def _do(
@@ -300,7 +300,7 @@ class Agent:
             return None
 
     async def _is_confirmed(self) -> bool:
-        """Return whether this member has applied all that was committed before the call."""
+        """Return whether this member has applied everything committed before the call."""
         if self.member.consensus is None:
             return False
         try:
@@ -309,7 +309,7 @@ class Agent:
             return False
         return True
 
-    # Keep-alives, on the side of the owner and of the leader.
+    # Keep-alives, for both the owner and the leader.
 
     def receive(self, body: bytes, sender: NodeId) -> None:
         message = _decode(body)
@@ -344,7 +344,9 @@ class Agent:
         return term
 
     async def _expire_sessions(self) -> None:
-        """As leader, propose the expiry of sessions without a keep-alive for their time to live."""
+        """While leader, propose to expire sessions that have sent no keep-alive within their
+        TTL.
+        """
         while True:
             await self.host.wait(int(self._drawn.ttl / SWEEPS * SECOND))
             if self.term_led() is None:
@@ -355,7 +357,7 @@ class Agent:
                 heard = self._heard.setdefault(session, now)
                 if now >= heard + info.ttl and session not in self._expiring:
                     due.append(session)
-            # The member refuses the command during a transfer of the leadership. Then repeat it.
+            # The proposal is rejected during a leadership transfer, and retried on the next sweep.
             if due and self.member.consensus.requests.propose_as_leader(
                 self._system_command(ExpireSessions(tuple(due)))
             ):

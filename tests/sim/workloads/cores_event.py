@@ -1,7 +1,7 @@
-"""Workload of layer `cores` for durable events: a publisher and a member of a group per process.
+"""The durable event workload of the `cores` layer: a publisher and a consumer per process.
 
-The member follows the steps of `event/_subscriber.py`, without tasks: it looks at its partitions
-and the log every few milliseconds. Its session is that of the `Agent`.
+The consumer follows the same steps as `event/_subscriber.py`, but has no tasks and instead polls
+its partitions and the log every few milliseconds. It uses the session of the `Agent`.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ from tests.sim.workloads.cores_config import Agent
 from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
 
 STEP = 20 * MILLISECOND
-"""Time between two looks at the log and the partitions [ns]."""
+"""Poll interval for the log and the partitions, in nanoseconds."""
 
 PAUSE = 100 * MILLISECOND
-"""Before a command with an unknown outcome is repeated [ns]."""
+"""Nanoseconds before a command with an unknown outcome is retried."""
 
 REPORT_INTERVAL = 0.1
-"""Time between two reports that no other member waits for [s]."""
+"""Seconds between offset commits, unless another consumer is waiting for one."""
 
 PARALLEL = 4
-"""Events that one member handles at once."""
+"""How many events a consumer processes concurrently."""
 
 STAY = 20 * SECOND
-"""Mean time after which a member leaves the group and joins again [ns]."""
+"""Mean nanoseconds before a consumer leaves the group and rejoins."""
 
 _decode: Decoder[Order] = Decoder(Order)
 
 
 class EventUsers:
-    """The publisher and the subscriber of one process.
+    """The publisher and the consumer of one process.
 
     Args:
-        shelf: Has all closed chunks. A member reads here what it would fetch from others.
+        archive: Holds all closed chunks, and stands in for fetching them from other members.
     """
 
     def __init__(
@@ -92,14 +92,14 @@ class EventUsers:
             )
 
     async def publish(self, record: EventRecord) -> None:
-        """Publish an event until the outcome is known."""
+        """Publish an event, retrying until the outcome is known."""
         data = await self.submit(machine.NUMBER, encode(PublishEvents((encode(record),))))
         answer = machine.EventMachine.decode_result(data)
         if isinstance(answer, PublishResult):
             self.checker.acknowledged(record.topic, record.id, answer.positions[0])
 
     async def submit(self, number: int, command: bytes) -> bytes:
-        """Commit a command, if need be again in a later session."""
+        """Commit a command, retrying in a later session if necessary."""
         while True:
             try:
                 return await self.agent.submit(number, command)
@@ -112,7 +112,7 @@ class EventUsers:
     # Handling.
 
     async def _subscribe(self) -> None:
-        """Take part in the group in one session after the other."""
+        """Join the consumer group, and rejoin after leaving or losing the session."""
         for number in count(1):
             while self.agent.session.lost:
                 await self.host.wait(PAUSE)
@@ -122,16 +122,16 @@ class EventUsers:
             await GroupMember(self, self.agent.session, number, leave_at).run()
 
     def load(self, closed: ClosedChunk) -> EventChunk | None:
-        """Return a closed chunk from the memory of this member, or from another one."""
+        """Return a closed chunk from this member's memory, or from the archive."""
         own = self.agent.member.events.chunk_in_memory(closed)
         return own or self._shelf.chunk_in_memory(closed)
 
 
 class GroupMember:
-    """A member of the group during one session.
+    """A consumer, for the duration of one session.
 
     Args:
-        leave_at: When it leaves the group [ns].
+        leave_at: When it leaves the group, in nanoseconds.
     """
 
     def __init__(
@@ -152,12 +152,12 @@ class GroupMember:
         self._report_at = 0.0
 
     def is_sure(self) -> bool:
-        """Return whether the process runs and its session is valid."""
+        """Return whether the process is running and its session is valid."""
         runs = self._host.is_running(self._boot) and not self._host.gate.paused
         return runs and not self._session.peek_lost()
 
     async def run(self) -> None:
-        """Handle events until the session is lost or the time to leave has come."""
+        """Process events until the session is lost or it is time to leave."""
         await self._submit(JoinGroup(GROUP, self._number, self._log.last, self.name, (PATTERN,)))
         while not self._session.lost:
             is_leaving = self._users.sim.now >= self._leave_at
@@ -175,7 +175,7 @@ class GroupMember:
             await self._host.wait(STEP)
 
     def _follow(self, *, is_leaving: bool) -> None:
-        """Compare the partitions of the core with those in the replicated state."""
+        """Reconcile the core's partitions with the replicated assignment."""
         core = self._core
         for number, partition in self._groups.owned(GROUP, self._member).items():
             if number not in core.partitions and not is_leaving:

@@ -1,4 +1,4 @@
-"""Workload of layer `cores` for the store and for calls."""
+"""The KV and RPC workload of the `cores` layer."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.sim.workloads.store_history import (
 
 ECHO = "sim.echo"
 LONG = 100_000
-"""Size of a call body that is sent in several frames [bytes]."""
+"""Size in bytes of a request body that spans several frames."""
 
 
 class _EchoRequest(msgspec.Struct, array_like=True, frozen=True):
@@ -78,7 +78,7 @@ class StoreWorkload(StoreUsers):
                 write = self._write_after(operation)
                 self.do(write, lambda: self._next_soon(client))
             else:
-                # Without a quorum, operations fail at once and would flood the history.
+                # Without a quorum, operations fail immediately and would flood the history.
                 self._next_soon(client, 4 if operation.outcome == "unavailable" else 1)
 
         self.do(operation, again)
@@ -152,7 +152,7 @@ class StoreWorkload(StoreUsers):
     # Calls.
 
     def _call(self) -> None:
-        """Call another node with a body that names the call."""
+        """Call another node with a body that identifies the call."""
         if self._sim.now >= self._stop:
             return
         callee = self._chance.choice(self._others)
@@ -187,7 +187,7 @@ class StoreWorkload(StoreUsers):
         self._call_checker.ended(operation, answer)
 
     def _echo(self, body: bytes, sender: NodeId, answer: DeferredResponder) -> bytes | None:
-        """Return the number of the call and this node's name, after the delay in the request."""
+        """Respond with the call number and this node's name after the requested delay."""
         request = _decode_request(body)
         self._call_checker.handled(request.number, self._host.name)
         reply = encode((request.number, self._host.name, request.padding))

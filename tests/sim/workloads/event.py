@@ -1,8 +1,8 @@
-"""Workload of durable events: the part that both layers share.
+"""The parts of the durable event workload that both layers share.
 
-Publishers on all nodes publish orders with ids of their own. After an unknown outcome they publish
-the same event again. One group with a member per node handles them. Each order says what its
-handler does: it takes time, raises, or ends its process.
+Every node publishes orders with explicit IDs, and republishes an event if the outcome is unknown. A
+consumer group with one consumer per node processes them. Each order specifies whether its handler
+takes time, raises an exception or kills its process.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ GROUP = "mailer"
 
 
 class Order(msgspec.Struct, frozen=True):
-    """The value of an event. It says what its handler does."""
+    """An event payload that specifies how its handler behaves."""
 
     lasts_ms: int = 1
     failures: int = 0
-    """Attempts that raise."""
+    """How many attempts raise an exception."""
     ends_process: bool = False
-    """Whether each attempt ends the process, until the quiet tail begins."""
+    """Whether every attempt before the quiet tail kills the process."""
     padding: bytes = b""
 
     @property
@@ -34,11 +34,11 @@ class Order(msgspec.Struct, frozen=True):
 
 
 ALWAYS = 1000
-"""More failures than attempts: the event is poisonous."""
+"""More failures than there are attempts, which makes the event a poison message."""
 
 
 def draw_order(chance: Random, *, is_quiet: bool) -> Order:
-    """Return the value of the next event. In the quiet tail, all new events can be handled."""
+    """Return the next event's payload. Events published in the quiet tail never fail."""
     lasts_ms = chance.choice((0, 1, 10, 100))
     padding = bytes(chance.choice((0, 100, 1000)))
     dice = chance.random()

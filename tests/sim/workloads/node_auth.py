@@ -1,7 +1,7 @@
-"""Workload of layer `node` for accounts: users log in, renew their tokens and log out.
+"""The login workload of the `node` layer: users log in, refresh their tokens and log out.
 
-It uses the public interface, `node.auth`. Some programs use an old refresh token again, as a thief
-would. The accounts have no passwords, because their hashes would take most of the time.
+It uses the public `node.auth` API. Some clients replay an old refresh token, as an attacker would.
+The accounts have no passwords, because hashing them would dominate the run time.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.sim.layer import Layer
 REDIRECT = "https://shop.example"
 VERIFIER = "v" * 43
 TOKENS_MAX = 20
-"""Access tokens that a process checks again and again."""
+"""How many recent access tokens each process keeps verifying."""
 
 
 class Login(msgspec.Struct):
@@ -33,7 +33,7 @@ class Login(msgspec.Struct):
 
     refresh: str
     old: str = ""
-    """The refresh token before it."""
+    """The previous refresh token."""
     access: list[str] = []
 
 
@@ -60,7 +60,7 @@ class AuthUsers:
         self._think = layer.config.logins_ns
         self._stop = layer.stop_ns
         self._chance: Random = process.random("users of accounts")
-        # The links stay plain, because TLS would take most of the time.
+        # Leave the links unencrypted, because TLS would dominate the run time.
         node._kernel.keyring = Keyring((b"k" * 32,), "sim")
 
     async def run(self) -> None:
@@ -75,7 +75,7 @@ class AuthUsers:
             with suppress(MicroosError):
                 if number % 8 == 0:
                     await self._create(f"{self._process.name}.{self._process.boot}.{number}")
-                # After an unknown outcome, the next login is a new one.
+                # After an unknown outcome, start over with a new login.
                 before, login = login, None
                 login = await self._next(before)
 
@@ -86,7 +86,7 @@ class AuthUsers:
         self._checker.created(name)
 
     async def _next(self, login: Login | None) -> Login | None:
-        """Do the next thing with a login; return it unless it has ended."""
+        """Perform a random operation on a login, and return the login unless it has ended."""
         chance = self._chance.random()
         if login is None:
             names = [account.name for account in self._auth.accounts.list() if account.scopes]
@@ -103,7 +103,7 @@ class AuthUsers:
         if chance < 0.2:
             await self._auth.revoke(login.refresh)
         elif chance < 0.4 and login.old:
-            # The first time, it may count as a repetition after a lost answer.
+            # The first replay may be accepted as a retry after a lost response.
             for _ in range(2):
                 try:
                     await self._auth.logins.refresh("web", login.old)
@@ -127,7 +127,7 @@ class AuthUsers:
         return login
 
     def _check(self) -> None:
-        """Let this node check the newest tokens of all processes."""
+        """Verify the most recent tokens of all processes on this node."""
         accepted = []
         for token in self._tokens:
             with suppress(UnauthorizedError):

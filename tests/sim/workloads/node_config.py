@@ -1,8 +1,8 @@
-"""Workload of layer `node` for config, locks and discovery, with a history of its operations.
+"""The config, lock and discovery workload of the `node` layer, and its history.
 
-Each written value is unique, so the Raft log shows where a write took effect. The exception
-class decides the outcome. `UnavailableError` means that the operation had no effect. After an
-uncertain error the outcome stays unknown.
+Written values are unique, so the Raft log shows where each write took effect. The exception class
+determines the outcome: `UnavailableError` means that the operation had no effect, while an
+uncertain error leaves the outcome unknown.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from microos.testing._sim.simulation import exponential
 from tests.sim.layer import Layer
 
 LIMITS = (1, 1, 2, limits.LOCK_OWNERS_MAX)
-"""Of the locks in worlds that share them. The last one makes a shared lock."""
+"""Owner limits for runs with shared locks. The last one makes the lock fully shared."""
 
 TIMEOUT_RATIO = 8
-"""Timeout of an operation, in election timeouts."""
+"""Operation timeout, as a multiple of the election timeout."""
 
 
 class Operation(msgspec.Struct):
@@ -39,7 +39,7 @@ class Operation(msgspec.Struct):
     value: str = ""
     returned_ns: int | None = None
     outcome: str = "unknown"
-    """`ok`, `refused`, `unavailable`, `lost` or `unknown`."""
+    """`ok`, `rejected`, `unavailable`, `lost` or `unknown`."""
     version: int = 0
     revision: int = 0
     token: int = 0
@@ -59,7 +59,7 @@ class Users:
     """The simulated users of one node.
 
     Args:
-        holdings: All running lock blocks of the world.
+        holdings: All running lock blocks of the run.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class Users:
         except UnavailableError:
             operation.outcome = "unavailable"
         except RejectedError:
-            operation.outcome = "refused"
+            operation.outcome = "rejected"
         except LeaseLostError:
             operation.outcome = "lost"
             self._sim.sometimes("user.lease_lost")

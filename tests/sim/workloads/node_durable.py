@@ -1,7 +1,7 @@
-"""Workload of layer `node` for a durable bucket, and the check that its history is linearizable.
+"""The durable bucket workload of the `node` layer, and its linearizability check.
 
-Every written value is unique, so a read shows which write it found. A key with a TTL may vanish at
-any time after that TTL has passed, because log time stands still while there is no leader.
+Written values are unique, so each read identifies the write that it observed. A key may disappear
+at any time after its TTL has passed, because log time stands still while there is no leader.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from tests.sim.checkers.linearizability import Step, first_impossible
 KEYS = ("a", "b", "c")
 
 TTL = 0.5
-"""In seconds."""
+"""TTL of the expiring keys, in seconds."""
 
 TTL_SHARE = 0.8
-"""The share of a TTL before which no key may expire, given that simulated clocks drift."""
+"""The fraction of its TTL before which no key may expire, allowing for clock drift."""
 
 THINK = 0.4
 """Mean seconds between the operations of one node."""
@@ -40,10 +40,10 @@ class DurableHistory:
         self._versions: dict[int, int] = {}
         """The value that was seen with each version."""
         self.succeeded_ns = 0
-        """When the last successful write began."""
+        """When the last successful write started."""
 
     async def run(self, node: Node, chance: RandomSource, stop_ns: float = inf) -> None:
-        """Run one operation after the other until `stop_ns`."""
+        """Run operations sequentially until `stop_ns`."""
         bucket, clock = node.kv.bucket("durable", int, durable=True), node._kernel.runtime.clock
         while True:
             await clock.sleep_until(clock.now() + 2 * THINK * chance.random())
@@ -95,7 +95,7 @@ class DurableHistory:
                 case _:
                     await bucket.update(key, change, initial=0, ttl=inf, timeout=timeout)
         except (ConflictError, UnavailableError):
-            steps[own] = Step(begun=begun, ended=begun)  # It has had no effect.
+            steps[own] = Step(begun=begun, ended=begun)  # The write had no effect.
             raise
         steps[own] = replace(steps[own], ended=self._sim.now)
         self.succeeded_ns = max(self.succeeded_ns, begun)
@@ -105,7 +105,7 @@ class DurableHistory:
             self._sim.fail("safety", "durable.version", f"two values have version {version}")
 
     def check(self) -> None:
-        """Fail the world unless the history of every key is linearizable."""
+        """Fail the run unless the history of every key is linearizable."""
         for key, steps in self._steps.items():
             if (step := first_impossible(steps)) is not None:
                 self._sim.fail("safety", "durable.linearizable", f"key {key}: {step}")

@@ -1,7 +1,7 @@
-"""Workload of layer `node` for durable events: a publisher and a subscriber per process.
+"""The durable event workload of the `node` layer: a publisher and a consumer per process.
 
-It uses the public interface, `node.event` and `Service.on(durable=True)`. At the end, each node
-reads all events. So files of closed chunks are written, read and fetched from other nodes.
+It uses the public API, `node.event` and `Service.on(durable=True)`. Finally each node reads back
+all events, which exercises writing and reading chunk files and fetching them from other nodes.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from tests.sim.swarm import Events
 from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
 
 PAUSE = 0.1
-"""Before an operation that has failed is repeated [s]."""
+"""Seconds before a failed operation is retried."""
 
 SLOW_EVERY = 7
-"""One event in so many has a slow handler, in runs that have any."""
+"""In runs with slow handlers, every nth event is slow."""
 
 READ_ALL = 100_000
-"""More events than a world has."""
+"""A search limit above the number of events in any run."""
 
 
 class HandlerFailed(Exception):
-    """Raised by the handler if the event says so."""
+    """Raised by the handler when the event asks it to fail."""
 
 
 class Owner:
-    """One attempt of a handler, with the session that its partition belongs to."""
+    """One handler invocation, and the session that owns its partition."""
 
     def __init__(self, process: ApplicationProcess, session: NodeSession | None) -> None:
         self.name = process.name
@@ -47,17 +47,17 @@ class Owner:
         self._session = session
 
     def is_sure(self) -> bool:
-        """Return whether the process runs and the cluster can't have expired its session yet."""
+        """Return whether the process is running and its session can't have expired yet."""
         gate = self._process.gate
         is_valid = self._session is not None and self._process.clock.now() < self._session.deadline
         return is_valid and not gate.dead and not gate.paused
 
 
 class EventUsers:
-    """The publisher and the subscriber of one process.
+    """The publisher and the consumer of one process.
 
     Args:
-        end: Ends the process.
+        end: Kills the process.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class EventUsers:
         self._stop = layer.stop_ns
         is_healthy = layer.is_operated or layer.config.has_one_broken_link
         self._tail = 0 if is_healthy else layer.config.tail_ns
-        """From then on, no handler ends its process."""
+        """The time after which no handler kills its process."""
         self._slow_ns = layer.config.slow_ns
         self._chance: Random = process.random("users of events")
 

@@ -1,19 +1,19 @@
-"""Workload of layer `node` for features by which the instances of a service work together.
+"""The `node` layer's workload for the features that coordinate the instances of a service.
 
 The leader task `shop.lead` writes keys, which all nodes watch. It also changes, deletes and rolls
-back a config document. All nodes add to a number in config, which each of them overrides for
-itself. They call an endpoint with a shared rate, and one whose results are cached.
+back a config document. All nodes increment a counter in config, which each of them overrides
+locally. They also call an endpoint with a shared rate limit, and one whose results are cached.
 
 | invariant | meaning |
 |---|---|
 | sync.leader_task | the leader task never runs on two nodes, and at the end on one |
 | sync.hung | a hung event loop renews no lease (checked in `tests/sim/nodes.py`) |
 | service.rate | all instances together accept no more calls than their shared rate allows |
-| kv.watch | at the end, every watch has shown the newest value |
+| kv.watch | at the end, every watch has yielded the latest value |
 | kv.cache | only one caller at a time runs a cached function |
 | config.history | every node has the last versions of a document, and a rollback restores one |
-| config.layers | a node reads its own override, which does not change the cluster's number |
-| discovery.changes | all changes of a service together give its instances |
+| config.layers | a node reads its own override, which does not change the cluster's counter |
+| discovery.changes | replaying a service's changes yields its current instances |
 
 `service.rate` and `kv.cache` hold at the end of the quiet tail only, because they depend on a
 complete view of the cluster.
@@ -44,34 +44,34 @@ from tests.sim.application import ApplicationProcess
 from tests.sim.layer import SERVED_AT_THE_END, Layer
 
 PLAN = "plan"
-"""The config document of the leader task."""
+"""The config document that the leader task writes."""
 
 TOTAL = "total"
-"""The config document with the number."""
+"""The config document that holds the counter."""
 
 OVERRIDE = -1
 
 KEYS = "abcdef"
-"""The keys of the leader task. With several keys, more watches may miss a last value."""
+"""The keys that the leader task writes. More keys mean more chances to miss a final value."""
 
 THINK = 150 * MILLISECOND
-"""Mean pause between two operations of a user [ns]."""
+"""Mean think time in nanoseconds."""
 
 TIMEOUT = 0.5
-"""Of an operation [s]."""
+"""Operation timeout in seconds."""
 
 LOAD = 0.15
-"""How long the cached function runs [s]."""
+"""Seconds that the cached function takes."""
 
 RATE = 4.0
-"""Calls of `shop.rare` per second."""
+"""The shared rate limit of `shop.rare`, in calls per second."""
 
 RARE = remote("shop.rare", returns=None)
 PRICE = remote("shop.price", returns=int)
 
 
 class FeatureChecker:
-    """Checks the features of one world.
+    """Checks the features of one run.
 
     Args:
         stop_ns: When the users stop.
@@ -81,18 +81,18 @@ class FeatureChecker:
         self._sim = sim
         self._since = stop_ns - SERVED_AT_THE_END
         self._plan: list[object] = [None]
-        """The value of the document by version; None if it was deleted."""
+        """The document's value at each version, or None where it was deleted."""
         self._totals: dict[int, None] = {}
         self._accepted = 0
         self._loading = 0
         self._leading: dict[ApplicationProcess, Lease] = {}
-        """Those that run the leader task."""
+        """The processes that are currently running the leader task."""
         self.written: dict[str, int] = {}
-        """By key: the last value that a leader task has written."""
+        """The last value that a leader task wrote to each key."""
         self.shown: dict[ApplicationProcess, dict[str, int]] = {}
-        """By key: the last value that the watches of each process have shown."""
+        """The last value that each process's watch yielded for each key."""
         self.instances: dict[ApplicationProcess, dict[str, Instance]] = {}
-        """The instances by node, after all changes that each process has received."""
+        """The instances by node, as each process reconstructs them from the change stream."""
 
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", invariant, detail)
@@ -102,7 +102,7 @@ class FeatureChecker:
         """Check the leader task of a process while it runs."""
         others = [p.name for p, held in self._leading.items() if _must_be_alone(p, held)]
         if others:
-            self._fail("sync.leader_task", f"it runs on {others} and begins on {process.name}")
+            self._fail("sync.leader_task", f"it runs on {others} and starts on {process.name}")
         self._leading[process] = lease
         try:
             yield
@@ -125,10 +125,10 @@ class FeatureChecker:
 
     def rolled_back(self, to: int, version: int) -> None:
         if self._plan[version] != self._plan[to]:
-            self._fail("config.history", f"{version} is no copy of {to}: {self._plan}")
+            self._fail("config.history", f"{version} does not match {to}: {self._plan}")
 
     def added(self, total: int, read: object) -> None:
-        """Check a number after it was increased, and what its node then reads."""
+        """Check the counter after an increment, and the value that the node reads afterward."""
         if total in self._totals or read != OVERRIDE:
             self._fail("config.layers", f"a node made {total} and read {read}: {[*self._totals]}")
         self._totals[total] = None
@@ -144,7 +144,7 @@ class FeatureChecker:
                 self._fail("service.rate", f"{self._accepted} calls in {seconds} s")
 
     async def load(self, process: ApplicationProcess) -> int:
-        """Return a price, as the cached function."""
+        """Act as the cached function, checking that only one caller runs it at a time."""
         begun = self._sim.now
         if begun >= self._since:
             self._loading += 1
@@ -158,7 +158,7 @@ class FeatureChecker:
         return begun
 
     def final(self, running: Iterable[tuple[ApplicationProcess, Node]]) -> None:
-        """Check the end of the quiet tail."""
+        """Run the checks for the end of the quiet tail."""
         if len(self._leading) != 1:
             names = [process.name for process in self._leading]
             self._sim.fail("liveness", "sync.leader_task", f"it runs on {names}")
@@ -214,7 +214,7 @@ class FeatureUsers:
             return await load()
 
     async def run(self, node: Node) -> None:
-        """Run all users. Those that only read continue after `stop_ns`."""
+        """Run all users. Read-only users continue past `stop_ns`."""
         node.config.override(f"{TOTAL}.number", OVERRIDE)
         async with trio.open_nursery() as nursery:
             self._checker.shown[self._process] = {}
@@ -270,7 +270,7 @@ class FeatureUsers:
             self._checker.rolled_back(to, await config.rollback(PLAN, to, timeout=TIMEOUT))
 
     async def _add(self, node: Node) -> None:
-        """Add 1 to a number, of which this node reads only its own override."""
+        """Increment the counter, which this node's override hides from local reads."""
 
         def add(document: dict[str, int]) -> dict[str, int]:
             return {"number": document.get("number", 0) + 1}
@@ -294,7 +294,7 @@ class FeatureUsers:
                     del known[change.before.node]
 
     async def _thinks(self) -> bool:
-        """Pause; return whether the users still run."""
+        """Sleep for a think time, and return whether the workload should continue."""
         pause = exponential(self._chance.getrandbits(64), THINK) / SECOND
         await self._process.clock.sleep_until(self._process.clock.now() + pause)
         return self._sim.now < self._stop

@@ -1,4 +1,4 @@
-"""Workload of layer `node` for runs in which one link is broken and the members are healthy.
+"""The `node` layer's workload for runs in which one link is broken and the members are healthy.
 
 Other workloads tolerate errors, because their faults may take away a majority. Here every node
 still reaches one, so any error is a failure.
@@ -47,7 +47,7 @@ class LinkChecker:
         """The number of `incr` calls, by key."""
         self._counted: set[tuple[str, int]] = set()
         self._changes: list[tuple[int, int]] = []
-        """The time in ns and the version of each acknowledged config change."""
+        """The time in nanoseconds and the version of each acknowledged config change."""
 
     def counted(self, key: str, value: int) -> None:
         """Check the result of an `incr`."""

@@ -1,13 +1,13 @@
-"""Workload of layer `node` for the store and for calls, with a history of its operations.
+"""The KV and RPC workload of the `node` layer, and its history.
 
 It uses the public interface, `node.kv.bucket(...)` and `node.call(...)`. Every fourth plain read or
 write uses `get_many` or `put_many`, and some clients scan the bucket.
 
-| endpoint | behaviour |
+| endpoint | behavior |
 |---|---|
 | `shop.echo` | returns the number of the call and of the node |
 | `shop.look` | like `echo`, but idempotent, so it may be retried and hedged |
-| `shop.refuse` | raises an exception whose text names the call |
+| `shop.refuse` | raises an exception whose message identifies the call |
 | `shop.slow` | like `echo`, after a delay that may exceed the caller's timeout |
 """
 
@@ -38,7 +38,7 @@ from tests.sim.workloads.store_history import (
 )
 
 THINK_MIN = 100 * MILLISECOND
-"""Shortest mean pause of a client. Complete nodes need more CPU time than cores."""
+"""Minimum mean think time, because full nodes need more CPU time than bare cores."""
 
 ECHO = remote("shop.echo", returns=list[int], idempotent=False)
 SLOW = remote("shop.slow", returns=list[int], idempotent=False)
@@ -54,7 +54,7 @@ def service_of(process: SimulatedProcess, number: int, judge: CallChecker) -> Se
     """Return the service of one process.
 
     Args:
-        number: Number of the node, returned in every answer.
+        number: The node's number, which is included in every response.
     """
     shop = Service("shop")
 
@@ -151,7 +151,7 @@ class StoreWorkload(StoreUsers):
         operation.shown = operation.version
 
     async def _act_on_many(self, operation: KvOperation) -> None:
-        """Do the same with the operations on many keys."""
+        """Like `_act`, but using `get_many` and `put_many`."""
         bucket, key, timeout = self._bucket, operation.key, operation.timeout
         level: ConsistencyLevel = "one" if operation.one else "quorum"
         if operation.kind == "put":
@@ -214,9 +214,9 @@ class StoreWorkload(StoreUsers):
                     answer = await self._node.call(ECHO, number, timeout=timeout)
             operation.outcome = "ok"
         except RemoteError as error:
-            operation.outcome = "refused"
+            operation.outcome = "rejected"
             if f"call {number}" not in str(error):
-                self._sim.fail("safety", "rpc.answer", f"{operation} was answered with {error}")
+                self._sim.fail("safety", "rpc.answer", f"{operation} failed with {error}")
         except MicroosError as error:
             operation.outcome = outcome_of(error)
             operation.error = f"{type(error).__name__}: {error}"

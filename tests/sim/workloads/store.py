@@ -1,10 +1,10 @@
-"""Workload for the store and for calls: the part that both layers share.
+"""The parts of the KV and RPC workload that both layers share.
 
 | keys | operations | main check |
 |---|---|---|
-| `p…` | plain writes, deletes and reads at `quorum`, some with a time to live | order of versions |
+| `p…` | plain writes, deletes and reads at `quorum`, some with a TTL | order of versions |
 | `a…` | conditional writes and deletes, reads at `quorum` | no version is replaced twice |
-| `o…` | operations at `one`, a few at `quorum` | equal copies at the end |
+| `o…` | operations at `one`, a few at `quorum` | replicas converge |
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class StoreUsers:
         self._process = process
         self._chance = chance
         self._known: dict[bytes, int] = {}
-        """The latest known version of each key; 0: no value."""
+        """The latest known version of each key, or 0 if it has no value."""
 
     def _draw(self, client: int) -> KvOperation:
         """Return the next operation of a client."""
@@ -59,7 +59,7 @@ class StoreUsers:
         return operation
 
     def _finish(self, operation: KvOperation, error: MicroosError | None) -> None:
-        """Record the end of an operation, and the version that it has found or left."""
+        """Record the end of an operation, and the version that it read or wrote."""
         if error is None:
             operation.outcome = "ok"
             gone = operation.is_gone or operation.kind == "delete"

@@ -1,7 +1,7 @@
-"""The histories of store operations and calls, which both layers record and the checkers judge.
+"""The history of KV operations and calls, which both layers record for the checkers.
 
-Each written value is the number of its operation. So a read shows which write it has found. An
-operation without a definite result keeps an unknown outcome.
+Each write stores its own operation number, so a read identifies the write that it observed. An
+operation without a definite result has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.sim.swarm import Store
 BUCKET = "sim"
 
 SUFFICIENT_TIMEOUT = 0.5
-"""In the quiet tail, every operation and call with at least this timeout must succeed [s]."""
+"""In the quiet tail, any operation with a timeout of at least this many seconds must succeed."""
 
 
 class KvOperation(msgspec.Struct):
@@ -30,35 +30,37 @@ class KvOperation(msgspec.Struct):
     begun_ns: int
     timeout: float
     one: bool = False
-    """Consistency level `one` instead of `quorum`."""
+    """Whether the consistency level is `one` rather than `quorum`."""
     condition: int | None = None
-    """The version that the write requires; 0: no value may exist; None: no condition."""
+    """The version that the write requires: 0 if the key must be absent, None if unconditional."""
     ttl_ms: int = 0
-    """Time to live of the written value; 0: it does not expire."""
+    """TTL of the written value, or 0 if it never expires."""
     for_update: bool = False
-    """Reads only: the client replaces the value that it reads."""
+    """For reads, whether the client goes on to replace the value."""
     completes_update: bool = False
-    """Writes only: the write replaces the value of a read `for_update`."""
+    """For writes, whether this replaces the value of a `for_update` read."""
     ended_ns: int | None = None
-    """None: no result yet."""
+    """None while there is no result."""
     outcome: str = ""
-    """`ok`, `conflict`, `unavailable` (no effect) or `uncertain`; empty: no result yet."""
+    """`ok`, `conflict`, `unavailable` (no effect) or `uncertain`. Empty while there is no
+    result.
+    """
     error: str = ""
     version: int = 0
-    """The internal version that was written or found, which orders copies; 0: none."""
+    """The internal version written or read, which orders replicas, or 0 if there is none."""
     shown: int = 0
     """The version that the user sees."""
     found: int | None = None
-    """Reads only: the number of the operation that wrote the value."""
+    """For reads, the number of the operation that wrote the value."""
     is_gone: bool = False
-    """Reads only: the key had no value, or a tombstone."""
+    """For reads, whether the key was absent or had a tombstone."""
 
     @property
     def slot(self) -> int:
         return place_of(self.key)[0]
 
     def fail(self, error: MicroosError) -> None:
-        """Record the error with which the operation has ended."""
+        """Record the error that the operation failed with."""
         self.outcome, self.error = outcome_of(error), f"{type(error).__name__}: {error}"
         if isinstance(error, ConflictError):
             found = error.facts.get("version", 0)
@@ -71,24 +73,24 @@ class CallOperation(msgspec.Struct):
 
     number: int
     caller: str
-    """Node and boot."""
+    """The calling node and its boot."""
     callee: str
-    """The called node; empty if the router selects the instance."""
+    """The target node, or empty if the router selects the instance."""
     begun_ns: int
     timeout: float
     cancelled: bool = False
     ended_ns: int | None = None
     outcome: str = ""
-    """`ok`, `unavailable`, `uncertain` or `refused`; empty: no result yet."""
+    """`ok`, `unavailable`, `uncertain` or `rejected`. Empty while there is no result."""
     error: str = ""
     begun: int = 0
-    """How often a handler has started for this call."""
+    """How many times a handler has started for this call."""
     begun_max: int = 1
-    """How often a handler may start for this call; above 1 only if it is idempotent."""
+    """How many times a handler may start, which exceeds 1 only for idempotent calls."""
 
 
 def outcome_of(error: MicroosError) -> str:
-    """Return what an error says about the effect of an operation."""
+    """Classify an error by what it implies about the operation's effect."""
     if isinstance(error, ConflictError):
         return "conflict"
     return "unavailable" if isinstance(error, UnavailableError) else "uncertain"
@@ -100,5 +102,5 @@ def place_of(key: bytes) -> tuple[int, bytes]:
 
 
 def keys_of(store: Store) -> list[bytes]:
-    """Return all keys that the workload of a world uses."""
+    """Return all keys that the workload of a run uses."""
     return [b"%c%d" % (kind, n) for kind in b"pao" for n in range(store.keys)]

@@ -1,6 +1,6 @@
-"""Workload of layer `streams`: streams in all directions, and messages to subscribers.
+"""The workload of the `streams` layer: streaming calls in every direction, and pub/sub messages.
 
-| endpoint | behaviour |
+| endpoint | behavior |
 |---|---|
 | `flow.count` | yields numbers, each with some padding |
 | `flow.collect` | reads numbers, and returns how many there were |
@@ -9,10 +9,10 @@
 | invariant | meaning |
 |---|---|
 | stream.order | items arrive in order, and none is lost or repeated |
-| stream.whole | a stream that ends without an error has had all its items |
+| stream.whole | a stream that ends without an error has delivered all its items |
 | stream.service | streams succeed in the quiet tail |
 | stream.left | at the end, no handler and no stream is left, except those of clients |
-| message.once | a subscriber gets a message at most once, and only one of a group gets it |
+| message.once | a subscriber gets a message at most once, and only one per group does |
 | message.lost | in the quiet tail, every message arrives |
 """
 
@@ -35,10 +35,10 @@ from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 
 THINK = 100 * MILLISECOND
-"""Mean pause of a client between two operations [ns]."""
+"""Mean think time in nanoseconds."""
 
 CLIENTS = 2
-"""Per node."""
+"""Number of clients per node."""
 
 COUNT = remote("flow.count", yields=tuple[int, bytes])
 COLLECT = remote("flow.collect", returns=int)
@@ -46,14 +46,14 @@ ECHO = remote("flow.echo", yields=int)
 
 
 class StreamChecker:
-    """Checks the streams and messages of one world."""
+    """Checks the streams and messages of one run."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self.published: list[int] = []
-        """Time of each message [ns]."""
+        """When each message was published, in nanoseconds."""
         self._received: Counter[tuple[int, str]] = Counter()
-        """By message and subscriber; the group `pool` counts as one."""
+        """Deliveries by message and subscriber. The `pool` group counts as one subscriber."""
         self.since_ns = 0
         """From this time on, everything must succeed."""
 
@@ -66,7 +66,7 @@ class StreamChecker:
         return len(self.published) - 1
 
     def received(self, number: int, subscriber: str) -> None:
-        """Note that a subscriber has got a message."""
+        """Record that a subscriber has received a message."""
         self._received[number, subscriber] += 1
         self._sim.sometimes("message.received")
         if self._received[number, subscriber] > 1:
@@ -85,7 +85,7 @@ class StreamChecker:
 
         Args:
             until_ns: When the clients stopped.
-            subscribers: Those that must have got all messages of the tail.
+            subscribers: The subscribers that must have received every message in the tail.
             clients: Number of nodes without a log.
         """
         expected = [*subscribers, "pool"]
@@ -101,13 +101,15 @@ class StreamChecker:
             left.update(s._endpoint for peer in calls._all_peers() for s in peer.streams.values())
         # Each client follows one member for as long as it runs.
         if left != Counter({"microos": clients, FEED: clients}):
-            self.fail("stream.left", f"streams and handlers beside {clients} clients: {left}")
+            self.fail(
+                "stream.left", f"leftover streams and handlers with {clients} clients: {left}"
+            )
 
 
 class InOrder:
-    """Passes numbers on, and checks that they are 0, 1, 2 and so on.
+    """Forwards numbers, checking that they are 0, 1, 2 and so on.
 
-    It is no generator, because trio closes an abandoned generator at a time that varies.
+    This isn't a generator, because trio finalizes abandoned generators at a nondeterministic time.
     """
 
     def __init__(self, numbers: AsyncIterator[int], expect: Callable[[int, int], None]) -> None:
