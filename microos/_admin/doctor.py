@@ -199,8 +199,8 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
 
 def diagnose(snapshot: ClusterSnapshot) -> list[DoctorFinding]:
     """Return the problems in a snapshot, most urgent first."""
-    found = [finding for rule in RULES for finding in rule(snapshot)]
-    return sorted(found, key=lambda finding: finding.level != "critical")
+    findings = [finding for rule in RULES for finding in rule(snapshot)]
+    return sorted(findings, key=lambda finding: finding.level != "critical")
 
 
 _critical = partial(DoctorFinding, "critical")
@@ -528,9 +528,9 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[DoctorFinding]], ...] = (
 
 def _format_names(names: Iterable[str]) -> str:
     """Join names with commas, summarizing a long list."""
-    found = list(names)
-    more = [f"{len(found) - LISTED_NAMES_MAX} others"] if len(found) > LISTED_NAMES_MAX else []
-    return ", ".join([*found[:LISTED_NAMES_MAX], *more])
+    names = list(names)
+    more = [f"{len(names) - LISTED_NAMES_MAX} others"] if len(names) > LISTED_NAMES_MAX else []
+    return ", ".join([*names[:LISTED_NAMES_MAX], *more])
 
 
 def _format_utc(unix_time: float) -> str:

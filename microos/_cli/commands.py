@@ -24,6 +24,16 @@ from microos._cli.target import CommandTarget, click, global_options, print_json
 from microos._security.keyring import format_key, key_id
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
+EXIT_CODES = """\b
+Exit codes:
+  0  success
+  1  not found, or any other error
+  2  invalid usage or settings
+  3  unavailable: nothing was changed, so it is safe to retry
+  4  uncertain: the change may have been applied
+  5  rejected: retrying won't help
+"""
+
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command and return its exit code (see `_cli/exits.py`)."""
@@ -45,6 +55,7 @@ def run(arguments: Sequence[str]) -> int:
     cls=CommandGroup,
     commands=CommandTable(),
     default="overview",
+    epilog=EXIT_CODES,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(package_name="microos", prog_name="microos")
@@ -62,15 +73,6 @@ def cli() -> None:
       microos call stock.left '"book"'
       microos kv put carts ann '["book"]'
       microos lock nightly -- ./report.sh
-
-    \b
-    Exit codes:
-      0  success
-      1  not found, or any other error
-      2  invalid usage or settings
-      3  unavailable: nothing was changed, so it is safe to retry
-      4  uncertain: the change may have been applied
-      5  rejected: retrying won't help
     """
 
 
@@ -192,17 +194,19 @@ def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -
 def _config_exists(target: CommandTarget, path: str) -> bool:
     """Distinguish a stored null from a missing value, since `config.get` returns None for both."""
     parent, _, field = path.rpartition(".")
-    fields = target.call("config.get", path=parent)["value"] if parent else None
+    if not parent:
+        return path in target.call("config.list")
+    fields = target.call("config.get", path=parent)["value"]
     return isinstance(fields, dict) and field in fields
 
 
 @custom("event search")
 @click.option(
     "--limit",
+    metavar="N",
     type=click.IntRange(1, EVENT_BATCH_SIZE),
     default=10,
-    show_default=True,
-    help="The maximum number of events to print.",
+    help="The maximum number of events to print. Default: 10.",
 )
 def event_search(target: CommandTarget, limit: int, **query: Any) -> None:
     with (

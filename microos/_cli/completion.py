@@ -73,8 +73,8 @@ metrics = _names("metrics", "name")
 
 @_completer
 def endpoints(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
-    found = client.call("services")
-    return [f"{each['service']}.{name}" for each in found for name in each["endpoints"]]
+    services = client.call("services")
+    return [f"{each['service']}.{name}" for each in services for name in each["endpoints"]]
 
 
 @_completer
@@ -85,7 +85,7 @@ def topics(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
 
 @_completer
 def tables(client: ControlClient, given: dict[str, Any]) -> Iterable[str]:
-    return [found["table"] for found in client.call("db.tables", database=given["database"])]
+    return [each["table"] for each in client.call("db.tables", database=given["database"])]
 
 
 @_completer

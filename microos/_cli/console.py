@@ -21,17 +21,17 @@ from microos.errors import MicroosError, RejectedError
 )
 @click.option("--api", is_flag=True, help="Print the URL of the HTTP API instead.")
 def console(target: CommandTarget, url: str | None, api: bool) -> None:
-    found = target.call("console")
-    if not (url or found["address"]) and (other := _find_http_server(target)) is not None:
+    access = target.call("console")
+    if not (url or access["address"]) and (other := _find_http_server(target)) is not None:
         raise RejectedError(
             f"this node doesn't serve HTTP, but {other['name']!r} does; run `microos console "
             f"--node {other['address']}`"
         )
-    base = url or url_of(found["address"])
+    base = url or url_of(access["address"])
     scheme, _, rest = base.rstrip("/").rpartition("://")
-    page = f"{scheme or 'http'}://{rest}/#token={found['token']}"
-    api_url = f"{scheme or 'http'}://microos:{found['token']}@{rest}/api/v1/"
-    urls = {"url": page, "api": api_url, "token": found["token"]}
+    page = f"{scheme or 'http'}://{rest}/#token={access['token']}"
+    api_url = f"{scheme or 'http'}://microos:{access['token']}@{rest}/api/v1/"
+    urls = {"url": page, "api": api_url, "token": access["token"]}
     target.show(urls, api_url if api else page)
 
 

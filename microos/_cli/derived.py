@@ -189,6 +189,8 @@ class _CommandParameter:
             help += f" Default: {format_duration(default) if self._type is float else default}."
         if self.cli.metavar or self._is_mapping:
             settings["metavar"] = self.metavar
+        elif self._type is int:
+            settings["metavar"] = "N"
         return click.Option(flags, multiple=self._is_repeated, help=help.strip(), **settings)
 
     def convert(self, given: Any, as_text: bool) -> Any:

@@ -59,7 +59,10 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     # Imported here to keep the startup of other commands fast.
     from microos.log._recent import Line, format_line
 
-    on = click.get_current_context().meta.get(NODE_FILTER, "")
+    context = click.get_current_context()
+    if query["since"] is not None and context.params["limit"] is None:
+        query["limit"] = LOG_RECENT_MAX
+    on = context.meta.get(NODE_FILTER, "")
     # A data directory is often named after its node, in which case the word has both meanings.
     if on and _is_data_directory(on) and on not in {m["name"] for m in target.call("members")}:
         on = ""

@@ -41,8 +41,8 @@ def overview(target: CommandTarget) -> int:
         click.echo(f"{escape_for_terminal(fact)}\n{START}")
         return UNAVAILABLE
     if target.as_json:
-        found = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
-        print_json({**found, "services": services, "problems": problems})
+        summary = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
+        print_json({**summary, "services": services, "problems": problems})
         return 0
     facts = [f"{status['members_alive']} nodes" if status["members_alive"] != 1 else "1 node"]
     if status["members_dead"]:

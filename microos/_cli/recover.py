@@ -133,7 +133,7 @@ def _restore_owner(folder: Path) -> None:
     """
     owner = folder.stat()
     for path in folder.rglob("*") if os.geteuid() == 0 else ():
-        found = path.lstat()
+        status = path.lstat()
         # Skip links, which the directory's owner could have pointed at files elsewhere.
-        if found.st_uid == 0 and found.st_nlink == 1 and S_ISREG(found.st_mode):
+        if status.st_uid == 0 and status.st_nlink == 1 and S_ISREG(status.st_mode):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -66,6 +66,6 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
         labels = {f"{key}={value}" for row in instances for key, value in row["labels"].items()}
         for rule in sorted(split.keys() - versions - labels):
             kind, known = ("with label", labels) if "=" in rule else ("of version", versions)
-            found = f"; it has {', '.join(sorted(known))}" if known else ""
-            click.echo(f"{name} has no instance {kind} {rule} yet{found}", err=True)
+            hint = f"; it has {', '.join(sorted(known))}" if known else ""
+            click.echo(f"{name} has no instance {kind} {rule} yet{hint}", err=True)
     target.run("routes", service=name)

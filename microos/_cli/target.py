@@ -172,7 +172,7 @@ def address_type(text: str) -> str:
     """Parse a comma-separated list of addresses and paths. An empty string means the default
     node.
     """
-    found = []
+    addresses = []
     for address in text.split(","):
         if address and "/" not in address:
             try:
@@ -183,8 +183,8 @@ def address_type(text: str) -> str:
                         f"{error}, which is not a data directory either"
                     ) from error
                 address = f"./{address}"
-        found.append(address)
-    return ",".join(found)
+        addresses.append(address)
+    return ",".join(addresses)
 
 
 def global_options(*, inert: bool = False) -> list[click.Option]:

@@ -83,7 +83,7 @@ class Logs(Handle):
             node: Only query the node with this name.
             level: The minimum level. Defaults to `info`.
             text: Only return lines whose message, fields or traceback contain this substring.
-            trace: Only return lines that were logged within the trace with this ID.
+            trace: Only return lines that were logged within a trace whose ID starts with this.
             after: A cursor for following the log. It maps node names to the `time` of the last line
                 that you have seen from each, and only later lines are returned.
             limit: The maximum number of lines, from 1 to 1,000. Defaults to 100.

@@ -72,7 +72,7 @@ class LogQuery(msgspec.Struct, frozen=True, array_like=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100
     """The maximum number of lines. The newest ones are returned."""
     trace: str = ""
-    """The ID of the trace that lines must belong to."""
+    """The ID of the trace that lines must belong to, or a prefix of it."""
 
 
 class RecentLines:

@@ -11,6 +11,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import click
 import msgspec
@@ -226,6 +227,37 @@ def test_a_destructive_command_asks_for_confirmation(
         run(line)
 
 
+@pytest.mark.parametrize(
+    ("option", "stdin", "code", "is_recovered"),
+    [
+        ("", io.StringIO("y\n"), 2, False),
+        ("", TerminalInput("\n"), 1, False),
+        ("", TerminalInput("y\n"), 0, True),
+        ("--yes", io.StringIO(), 0, True),
+        ("--dry-run --yes", io.StringIO(), 0, False),
+    ],
+)
+def test_recovery_asks_for_confirmation(
+    option: str,
+    stdin: io.StringIO,
+    code: int,
+    is_recovered: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+) -> None:
+    runs = []
+
+    async def fake_recover(directory: Path, *, confirmed: bool) -> Any:
+        runs.append(confirmed)
+        return MagicMock()
+
+    monkeypatch.setattr("microos._node.recover.recover", fake_recover)
+    monkeypatch.setattr(sys, "stdin", stdin)
+
+    assert recover.main(["--data-dir", str(tmp_path), *option.split()]) == code
+    assert runs.count(True) == is_recovered
+
+
 @pytest.mark.usefixtures("no_node")
 def test_showing_the_retention_policy_needs_no_confirmation() -> None:
     with pytest.raises(ConnectionAttempt):
@@ -296,6 +328,20 @@ def test_logs_tells_a_node_filter_from_an_address(
         assert terminal.microos(*line.split(), MICROOS_NODE="env:1").returncode == 0
 
     assert requests == [("env:1", "b"), ("h:1", "b"), ("./data", ""), ("./a", "a")]
+
+
+def test_since_lifts_the_default_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = []
+
+    def call(_: str, *, limit: int = 100, **__: Any) -> Any:
+        limits.append(limit)
+        return {"lines": [], "missing": []}
+
+    respond(monkeypatch, call)
+    for options in ("", "--since 1h", "--since 1h --limit 100"):
+        terminal.microos("logs", *options.split())
+
+    assert limits == [100, 1000, 100]
 
 
 def test_following_logs_neither_skips_new_lines_nor_prints_older_ones(

@@ -55,7 +55,9 @@ def application(node: Any) -> Any:
 def microos(node: Any) -> Run:
     """Run a command through the daemon, so that it has to reach the application's node."""
     run = partial(terminal.microos, MICROOS_NODE=node[1], MICROOS_CLUSTER=CLUSTER)
-    return lambda line: run(*line.split(), "--timeout", "30s")
+    return lambda line: run(
+        *line.split(), "--timeout", "3s" if line == "db list nothing" else "30s"
+    )
 
 
 @pytest.mark.parametrize(
@@ -85,11 +87,29 @@ def test_looking_up_a_missing_item_exits_with_1(line: str, microos: Run, applica
     assert line.split()[-1] in ended.stderr
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        "metrics nothing",
+        "health nothing",
+        "schema nothing.here",
+        "db list nothing",
+        "account enable nobody",
+    ],
+)
+def test_the_node_rejects_an_unknown_name(line: str, microos: Run) -> None:
+    ended = microos(line)
+
+    assert ended.returncode in (3, 5)
+    assert ended.stdout == ""
+
+
 def test_a_stored_null_is_not_missing(microos: Run) -> None:
     microos('config set present {"null":null}')
+    microos("config set empty null")
     microos("kv put carts null null")
 
-    for line in ("config get present.null", "kv get carts null"):
+    for line in ("config get present.null", "config get empty", "kv get carts null"):
         ended = microos(line)
         assert (ended.returncode, ended.stdout) == (0, "null\n")
 
@@ -144,7 +164,8 @@ def test_a_short_trace_id_is_expanded_unless_it_is_ambiguous(
             log.get("shop").warning(f"in {id}")
 
     assert json.loads(microos("trace abcd1111 --json").stdout)["id"] == ids[0]
-    assert microos("logs --trace abcd2222").stdout.split()[-1] == ids[1]
+    logged = microos("logs --trace abcd2222")
+    assert logged.stdout.endswith(f"in {ids[1]}\n"), logged.stderr
     for line in ("trace abcd", "logs --trace abcd"):
         ambiguous = microos(line)
         assert ambiguous.returncode == 5

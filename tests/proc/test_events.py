@@ -133,8 +133,8 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         eventually(lambda: group()["lag"] == 0, "everything is handled")
         expected = {"name": "mailer", "patterns": ["mail.*"], "consumers": ["mailer-1"]}
         assert group() == {**expected, "lag": 0, "failing": 0}
-        refused = event("delete-group mailer")
+        refused = event("delete-group mailer --yes")
         assert (refused[0], "consumers" in refused[2]) == (5, True)
     assert handled == ["hello"]
-    eventually(lambda: event("delete-group mailer")[0] == 0, "the group has no members")
+    eventually(lambda: event("delete-group mailer --yes")[0] == 0, "the group has no members")
     assert json.loads(event("groups --json")[1][0]) == []

@@ -45,7 +45,7 @@ RecordId = Annotated[str, Meta(min_length=1)]
 Conditions = Annotated[Mapping[str, Any], CliSyntax(metavar="FIELD=VALUE", parse=_parse_condition)]
 
 
-class TableSchema(Struct):
+class TableDescription(Struct):
     table: str
     fields: Mapping[str, str]
 
@@ -82,10 +82,10 @@ async def databases(node: Node) -> list[ServedBy]:
     command=None,
     show=table("table fields", fields=lambda row: list(map(":".join, row["fields"].items()))),
 )
-async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[TableSchema]:
+async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[TableDescription]:
     """List the tables of a database with their indexed fields."""
     fields = await node.db.tables(database, timeout=timeout)
-    return [TableSchema(name, fields[name]) for name in sorted(fields)]
+    return [TableDescription(name, fields[name]) for name in sorted(fields)]
 
 
 @operation(

@@ -91,7 +91,7 @@ async def logs(
         text: Show only lines that contain this string.
         trace: Show only the lines of this trace. A unique prefix of the ID is enough.
         since: Show only lines since this time, such as 10m (ago) or 2026-12-31T18:00.
-        limit: The number of most recent lines to show.
+        limit: The number of most recent lines to show. Default: 100, or 1000 with --since.
 
     Examples:
         microos logs --level warning --since 10m
