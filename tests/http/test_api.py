@@ -62,7 +62,7 @@ async def test_links_to_events_can_contain_any_name() -> None:
 
     (found,) = await dashboard._latest_events(node)
 
-    assert found.message == "ann has changed the config 50%?/a"
+    assert found.message == "ann changed config 50%?/a"
     assert found.href == "#/config/50%25%3F%2Fa"
 
 
@@ -82,7 +82,7 @@ async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.Mo
     assert (row.name, row.state, row.since) == ("b", "revoked", 86_400_000)
     assert (
         node_statistics._rights(machine)
-        == "may announce orders, certificate until 1970-01-02 00:00 UTC"
+        == "may register orders; certificate expires 1970-01-02 00:00 UTC"
     )
 
 

@@ -182,7 +182,7 @@ def test_comparing_an_edited_list_takes_linear_time_outside_the_node(
         in_node.append(trio.lowlevel.in_trio_run())
         return value
 
-    monkeypatch.setattr(json_edits, "plain", recording_plain)
+    monkeypatch.setattr(json_edits, "to_jsonable", recording_plain)
     edited = {"value": {"hosts": [*hosts, 100]}}
     assert client.post("/config/blocked/validate", json=edited).status_code == 200
 

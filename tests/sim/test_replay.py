@@ -14,7 +14,10 @@ from tests.sim.echo import EchoSimulation
 ROOT = Path(__file__).parents[2]
 
 # Not `-m`: it would change the module name to `__main__` in the task names of the trace.
-PROGRAM = "import sys; from tests.sim.echo import EchoSimulation; print(EchoSimulation(int(sys.argv[1])).run())"
+PROGRAM = (
+    "import sys; from tests.sim.echo import EchoSimulation; "
+    "print(EchoSimulation(int(sys.argv[1])).run())"
+)
 
 
 def hash_in_fresh_process(seed: int, hash_seed: str) -> str:

@@ -43,8 +43,8 @@ class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
 
     Args:
-        encrypted: Whether streams use TLS. OpenSSL's randomness changes their bytes in every run, but
-            not their sizes, so the trace only records sizes and the run stays reproducible.
+        encrypted: Whether streams use TLS. OpenSSL's randomness changes their bytes in every run,
+            but not their sizes, so the trace only records sizes and the run stays reproducible.
     """
 
     def __init__(
