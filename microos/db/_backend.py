@@ -178,10 +178,8 @@ class DatabaseBackend(Protocol):
 
         Returns:
             `UnavailableError` if nothing was written and a retry may succeed, `UncertainError` if
-            the
-            connection was lost and the write may have happened, `RejectedError` if the database
-            rejected
-            the request, or None if the exception didn't come from the driver.
+            the connection was lost and the write may have happened, `RejectedError` if the database
+            rejected the request, or None if the exception didn't come from the driver.
         """
 
     def identify(self, proposed: str) -> str:
