@@ -30,7 +30,7 @@ from microos.db._backend import (
     StoredRow,
 )
 from microos.db._fields import IndexedFields
-from microos.db._messages import Mode, SearchRequest, SearchResponse, TableSchema
+from microos.db._messages import Mode, SearchRequest, SearchResponse, TableDefinition
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -63,13 +63,13 @@ class Database:
 
     # Reading.
 
-    def read(self, schema: TableSchema, id: str) -> StoredRow | None:
+    def read(self, schema: TableDefinition, id: str) -> StoredRow | None:
         """Return a record, or None if it doesn't exist or has expired."""
         self._table(schema)
         row = self.backend.read(schema.name, id)
         return None if row is None or row.expires <= self.now() else row
 
-    def search(self, schema: TableSchema, search: SearchRequest) -> SearchResponse:
+    def search(self, schema: TableDefinition, search: SearchRequest) -> SearchResponse:
         """Return one page of matching records.
 
         Raises:
@@ -103,7 +103,7 @@ class Database:
         cursor = urlsafe_b64encode(encode((order, value, rows[-1].id)))
         return SearchResponse(tuple(rows), cursor.decode())
 
-    def count(self, schema: TableSchema, where: dict[str, Any]) -> int:
+    def count(self, schema: TableDefinition, where: dict[str, Any]) -> int:
         """Return the number of records that match the conditions."""
         table = self._table(schema)
         conditions = table.conditions(where)
@@ -115,7 +115,7 @@ class Database:
 
     def write(
         self,
-        schema: TableSchema,
+        schema: TableDefinition,
         id: str,
         data: str,
         mode: Mode,
@@ -165,7 +165,7 @@ class Database:
             found = self.backend.read(schema.name, id)
         raise self._overloaded(schema, id)
 
-    def delete(self, schema: TableSchema, id: str, version: int | None) -> None:
+    def delete(self, schema: TableDefinition, id: str, version: int | None) -> None:
         """Delete a record if it exists.
 
         Raises:
@@ -203,7 +203,7 @@ class Database:
 
     def _check(
         self,
-        schema: TableSchema,
+        schema: TableDefinition,
         id: str,
         current: StoredRow | None,
         mode: Mode,
@@ -227,7 +227,7 @@ class Database:
                 version=current.version,
             )
 
-    def _overloaded(self, schema: TableSchema, id: str) -> OverloadedError:
+    def _overloaded(self, schema: TableDefinition, id: str) -> OverloadedError:
         return OverloadedError(
             f"table {schema.name!r}, record {id!r}: nothing was written, because concurrent "
             "writes kept conflicting; update the record less often"
@@ -243,7 +243,7 @@ class Database:
         """Return all tables with their indexed fields."""
         return self.backend.tables()
 
-    def _table(self, schema: TableSchema) -> IndexedFields:
+    def _table(self, schema: TableDefinition) -> IndexedFields:
         """Return a table's indexed fields, creating the table and any new fields on first use."""
         known = self._tables.get(schema.name)
         if known is None or not (schema.fields or {}).items() <= known.kinds.items():
@@ -251,7 +251,7 @@ class Database:
                 known = self._tables[schema.name] = self._prepare_table(schema)
         return known
 
-    def _prepare_table(self, schema: TableSchema) -> IndexedFields:
+    def _prepare_table(self, schema: TableDefinition) -> IndexedFields:
         tables = self.backend.tables()
         found = tables.get(schema.name)
         if schema.fields is None:

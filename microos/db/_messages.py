@@ -22,7 +22,7 @@ Mode = Literal["create", "update", "put"]
 """Whether a write requires the record to be absent, requires it to exist, or accepts either."""
 
 
-class TableSchema(msgspec.Struct, frozen=True, array_like=True):
+class TableDefinition(msgspec.Struct, frozen=True, array_like=True):
     """A table as the application declares it."""
 
     name: Name

@@ -27,12 +27,12 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.hashing import u64
 from microos.db._backend import NEVER, RowWrite, StoredRow
-from microos.db._messages import SearchRequest, TableSchema
+from microos.db._messages import SearchRequest, TableDefinition
 from microos.errors import LimitError, UncertainError
 from microos.event._events import TIMEOUT, Events
 from microos.event._record import EventRecord, decode_record
 
-SCHEMA = TableSchema("microos_outbox", {})
+SCHEMA = TableDefinition("microos_outbox", {})
 
 POLL_INTERVAL = 0.2
 """Seconds between polls for new events."""

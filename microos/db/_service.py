@@ -30,7 +30,7 @@ from microos.config._config import Config
 from microos.config._value import Value
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._messages import Data, Id, Mode, SearchRequest, SearchResponse, TableSchema
+from microos.db._messages import Data, Id, Mode, SearchRequest, SearchResponse, TableDefinition
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import SCHEMA as OUTBOX
 from microos.db._outbox import publish_events
@@ -360,7 +360,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
             return False
         return True
 
-    def require_write(schema: TableSchema) -> None:
+    def require_write(schema: TableDefinition) -> None:
         require(f"db.write/{served.name}.{schema.name}")
         if schema.name == OUTBOX.name:
             raise RejectedError(
@@ -369,17 +369,17 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
             )
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def read(schema: TableSchema, id: Id) -> StoredRow | None:
+    async def read(schema: TableDefinition, id: Id) -> StoredRow | None:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.read(schema, id))
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def search(schema: TableSchema, search: SearchRequest) -> SearchResponse:
+    async def search(schema: TableDefinition, search: SearchRequest) -> SearchResponse:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.search(schema, search))
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def count(schema: TableSchema, where: dict[str, Any]) -> int:
+    async def count(schema: TableDefinition, where: dict[str, Any]) -> int:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.count(schema, where))
 
@@ -392,7 +392,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
 
     @service.rpc(internal=True, public=True)
     async def write(
-        schema: TableSchema,
+        schema: TableDefinition,
         id: Id,
         data: Data,
         mode: Mode,
@@ -413,7 +413,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
         return version
 
     @service.rpc(internal=True, public=True)
-    async def delete(schema: TableSchema, id: Id, if_version: int | None) -> None:
+    async def delete(schema: TableDefinition, id: Id, if_version: int | None) -> None:
         require_write(schema)
         await served.use(lambda database: database.delete(schema, id, if_version), writes=True)
 

@@ -26,7 +26,7 @@ from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow
-from microos.db._messages import NAME, Mode, SearchRequest, SearchResponse, TableSchema
+from microos.db._messages import NAME, Mode, SearchRequest, SearchResponse, TableDefinition
 from microos.errors import LimitError, RejectedError
 from microos.event._events import Events
 from microos.event._record import EventRecord
@@ -128,7 +128,7 @@ class Table(Handle, Generic[T]):
         self._keys = {field.name: key for each in records for key, field in each.fields.items()}
         self._keys |= {key: key for key in self._keys.values()}
         """Searches accept both the attribute name of a field and its alias."""
-        self._schema = TableSchema(name, None if type is Any else fields_of(self._codec))
+        self._schema = TableDefinition(name, None if type is Any else fields_of(self._codec))
 
     # Reading.
 

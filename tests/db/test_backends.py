@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 
 from microos.db._backend import NEVER, FieldKinds, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._messages import SearchRequest, SearchResponse, TableSchema
+from microos.db._messages import SearchRequest, SearchResponse, TableDefinition
 from microos.errors import ConflictError, LimitError, RejectedError
 from tests.servers.databases import running
 
@@ -104,12 +104,14 @@ def database(request: pytest.FixtureRequest) -> Iterator[Database]:
         backend.close()
 
 
-def put(database: Database, schema: TableSchema, id: str, value: Any, **options: Any) -> int:
+def put(database: Database, schema: TableDefinition, id: str, value: Any, **options: Any) -> int:
     given = {"mode": "put", "version": None, "ttl": None, **options}
     return database.write(schema, id, msgspec.json.encode(value).decode(), **given)
 
 
-def all_pages(database: Database, schema: TableSchema, **search: Any) -> Iterator[SearchResponse]:
+def all_pages(
+    database: Database, schema: TableDefinition, **search: Any
+) -> Iterator[SearchResponse]:
     after = ""
     while True:
         page = database.search(schema, SearchRequest(after=after, **search))
@@ -119,7 +121,7 @@ def all_pages(database: Database, schema: TableSchema, **search: Any) -> Iterato
             return
 
 
-def ids(database: Database, schema: TableSchema, **search: Any) -> list[str]:
+def ids(database: Database, schema: TableDefinition, **search: Any) -> list[str]:
     found = [row.id for page in all_pages(database, schema, **search) for row in page.rows]
     is_sorted = search.get("order_by") or search.get("reverse")
     if type(database.backend).__name__ in UNSORTED and not is_sorted:
@@ -128,7 +130,7 @@ def ids(database: Database, schema: TableSchema, **search: Any) -> list[str]:
 
 
 def test_a_write_needs_the_required_state(database: Database) -> None:
-    schema = TableSchema("states", {"n": "integer"})
+    schema = TableDefinition("states", {"n": "integer"})
 
     assert database.read(schema, "a") is None
     with pytest.raises(ConflictError) as refused:
@@ -157,7 +159,7 @@ def test_a_write_needs_the_required_state(database: Database) -> None:
 
 
 def test_concurrent_changes_are_not_lost(database: Database) -> None:
-    schema = TableSchema("counters", {"n": "integer"})
+    schema = TableDefinition("counters", {"n": "integer"})
     put(database, schema, "a", {"n": 0})
 
     def count() -> None:
@@ -215,7 +217,7 @@ OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
 def test_searches_agree_with_a_dictionary(
     database: Database, data: st.DataObject, records: list[dict[str, Any]]
 ) -> None:
-    schema = TableSchema("things", dict(FIELDS))
+    schema = TableDefinition("things", dict(FIELDS))
     for id in ids(database, schema, limit=100):
         database.delete(schema, id, None)
     model = {f"{number}'\"%": record for number, record in enumerate(records)}
@@ -265,7 +267,7 @@ def test_searches_agree_with_a_dictionary(
 def test_paging_finds_each_remaining_record_once(
     database: Database, seed: int, order: str, reverse: bool
 ) -> None:
-    random, schema = Random(seed), TableSchema("pages", {"n": "integer"})
+    random, schema = Random(seed), TableDefinition("pages", {"n": "integer"})
     if not database.count(schema, {}):
         # Without transactions, each record needs a request.
         size, records = (100, 1000) if database.backend.has_transactions else (1, 200)
@@ -296,7 +298,7 @@ def test_paging_finds_each_remaining_record_once(
 
 
 def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
-    schema = TableSchema("kinds", {"n": "integer", "s": "text"})
+    schema = TableDefinition("kinds", {"n": "integer", "s": "text"})
     put(database, schema, "a", {"n": 1, "s": "1"})
     put(database, schema, "a ", {"n": 2, "s": "1 "})
 
@@ -306,20 +308,25 @@ def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
         with pytest.raises(RejectedError, match="table 'kinds'"):
             database.search(schema, SearchRequest(where))
     with pytest.raises(RejectedError, match="doesn't match the table's schema"):
-        put(database, TableSchema("kinds"), "b", {"n": "1"})
+        put(database, TableDefinition("kinds"), "b", {"n": "1"})
     with pytest.raises(RejectedError, match="outside the years 1 to 9999"):
-        put(database, TableSchema("times", {"t": "time"}), "b", {"t": "0001-01-01T00:00:00+01:00"})
+        put(
+            database,
+            TableDefinition("times", {"t": "time"}),
+            "b",
+            {"t": "0001-01-01T00:00:00+01:00"},
+        )
     with pytest.raises(RejectedError, match="the field 'n' is stored as integer"):
-        database.read(TableSchema("kinds", {"n": "text"}), "a")
+        database.read(TableDefinition("kinds", {"n": "text"}), "a")
     with pytest.raises(RejectedError, match=r"no table 'kind'; its tables are: .*kinds"):
-        database.read(TableSchema("kind"), "a")
-    for other in (TableSchema("Kinds", {}), TableSchema("kinds", {"S": "text"})):
+        database.read(TableDefinition("kind"), "a")
+    for other in (TableDefinition("Kinds", {}), TableDefinition("kinds", {"S": "text"})):
         with pytest.raises(RejectedError, match="only in case"):
             database.read(other, "a")
 
 
 def test_long_texts_are_found_by_their_beginning(database: Database) -> None:
-    schema = TableSchema("texts", {"s": "text"})
+    schema = TableDefinition("texts", {"s": "text"})
     for id, text in (("a", "é" * 300 + "a"), ("b", "é" * 300 + "b"), ("c", "é" * 254)):
         put(database, schema, id, {"s": text})
 
@@ -332,8 +339,8 @@ def test_long_texts_are_found_by_their_beginning(database: Database) -> None:
 
 def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     old, new = (
-        TableSchema("grown", {"a": "text"}),
-        TableSchema("grown", {"a": "text", "b": "boolean"}),
+        TableDefinition("grown", {"a": "text"}),
+        TableDefinition("grown", {"a": "text", "b": "boolean"}),
     )
     put(database, old, "1", {"a": "x"})
     again = Database("test", database.backend, time.time)  # Another node.
@@ -350,9 +357,9 @@ def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     put(database, old, "3", {"a": "x", "b": True})
     assert ids(database, new, where={"b": True}) == ["2", "3"]
     # After its next check, it does so for programs that do not declare the field, too.
-    put(again, TableSchema("grown", {"c": "integer"}), "5", {"c": 1})
+    put(again, TableDefinition("grown", {"c": "integer"}), "5", {"c": 1})
     database.purge()
-    put(database, TableSchema("grown"), "6", {"c": 1})
+    put(database, TableDefinition("grown"), "6", {"c": 1})
     assert ids(again, new, where={"c": 1}) == ["5", "6"]
 
 
@@ -365,7 +372,7 @@ def test_a_server_tells_its_time(database: Database) -> None:
 def test_expired_records_are_absent(database: Database) -> None:
     now = time.time()
     timed = Database("test", database.backend, lambda: now)
-    schema = TableSchema("sessions", {"user": "text"})
+    schema = TableDefinition("sessions", {"user": "text"})
     put(timed, schema, "a", {"user": "ann"}, ttl=10.0)
     put(timed, schema, "b", {"user": "ann"}, ttl=30.0)
     put(timed, schema, "c", {"user": "ann"}, ttl=float("inf"))
@@ -384,7 +391,7 @@ def test_expired_records_are_absent(database: Database) -> None:
 def test_several_writes_are_made_together_or_not_at_all(database: Database) -> None:
     if not database.backend.has_transactions:
         pytest.skip("this database has no transactions")
-    schema = TableSchema("together", {})
+    schema = TableDefinition("together", {})
     version = put(database, schema, "a", {})
 
     def writes(version: int) -> list[RowWrite]:

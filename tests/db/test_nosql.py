@@ -17,7 +17,7 @@ from microos.db import _service as service
 from microos.db._backend import DatabaseBackend, open_backend
 from microos.db._cassandra import CassandraBackend
 from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableSchema
+from microos.db._messages import SearchRequest, TableDefinition
 from microos.errors import RejectedError, UnavailableError
 from microos.settings import Settings
 from tests.acceptance.test_databases import known
@@ -131,7 +131,7 @@ def test_cassandra_refuses_searches_that_read_too_many_rows(
     monkeypatch.setattr(cassandra_module, "READ_MAX", 11)
     backend = open_backend(cassandra, 1)
     database = Database("shop", backend, time.time)
-    schema = TableSchema("many", {"customer": "text", "total": "integer"})
+    schema = TableDefinition("many", {"customer": "text", "total": "integer"})
     for total in range(12):
         customer = "ann" if total < 5 else "bob"
         data = f'{{"customer":"{customer}","total":{total}}}'

@@ -11,7 +11,7 @@ import trio
 import microos
 from microos.db import _service as service
 from microos.db._database import Database
-from microos.db._messages import TableSchema
+from microos.db._messages import TableDefinition
 from microos.errors import RejectedError, UnavailableError
 
 
@@ -57,7 +57,7 @@ async def test_a_check_does_not_wait_for_slow_requests(
     monkeypatch.setattr(service, "CHECK_INTERVAL", 0.01)
     begun, end, checks = threading.Event(), threading.Event(), list[None]()
 
-    def read(self: Database, schema: TableSchema, id: str) -> None:
+    def read(self: Database, schema: TableDefinition, id: str) -> None:
         begun.set()
         assert end.wait(30.0)
 

@@ -23,7 +23,7 @@ from microos._security.keyring import format_key
 from microos.db import _service as service
 from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableSchema
+from microos.db._messages import SearchRequest, TableDefinition
 from microos.db._mysql import MySQLBackend
 from microos.db._postgresql import PostgreSQLBackend
 from microos.db._sql import IDLE_TIMEOUT, STATEMENT_TIMEOUT
@@ -33,7 +33,7 @@ from tests.acceptance.test_databases import known
 from tests.servers.databases import Server, running
 from tests.sim.scenario import Cluster, run_cluster
 
-SCHEMA = TableSchema("orders", {"customer": "text", "total": "integer"})
+SCHEMA = TableDefinition("orders", {"customer": "text", "total": "integer"})
 RECORDS = 20_000
 CUSTOMERS = 1000
 THREADS = 4
@@ -77,7 +77,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
 
     def read() -> None:
         for number in range(50):
-            assert database.read(TableSchema("things", {"n": "integer"}), f"{number}") is None
+            assert database.read(TableDefinition("things", {"n": "integer"}), f"{number}") is None
 
     threads = [threading.Thread(target=read) for _ in range(20)]
     for thread in threads:

@@ -14,11 +14,11 @@ import pytest
 
 from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableSchema
+from microos.db._messages import SearchRequest, TableDefinition
 from microos.db._sqlite import SQLiteBackend
 from microos.errors import RejectedError, UnavailableError
 
-SCHEMA = TableSchema("orders", {"customer": "text", "total": "integer"})
+SCHEMA = TableDefinition("orders", {"customer": "text", "total": "integer"})
 RECORDS = 100_000
 CUSTOMERS = 1000
 
@@ -122,7 +122,7 @@ def test_a_table_is_created_again_after_an_old_copy_was_restored() -> None:
 
 def test_all_expired_records_are_removed_together(backend: SQLiteBackend) -> None:
     database = Database("shop", backend, time.time)
-    database.count(TableSchema("sessions", {}), {})
+    database.count(TableDefinition("sessions", {}), {})
     with backend._cursor() as cursor:
         cursor.execute(
             "INSERT INTO sessions SELECT _id, 1, 1, 1, '' FROM orders ORDER BY _id LIMIT 2500"
