@@ -53,12 +53,22 @@ rather than a user state so that it arrives with the member's first announcement
 
 
 class MemberState(IntEnum):
-    """A member's state. The value is its precedence among updates with the same incarnation."""
+    """A member's state. The value is its precedence among updates with the same incarnation.
+
+    Example:
+        >>> from microos.discovery import MemberState
+        >>> [member.state is MemberState.ALIVE for member in node.discovery.members()]
+        [True]
+    """
 
     ALIVE = 0
+    """The member responds to probes."""
     SUSPECT = 1
+    """The member missed a probe, and will be declared dead unless it refutes the suspicion."""
     DEAD = 2
+    """The member didn't refute a suspicion in time."""
     LEFT = 3
+    """The member announced its departure."""
 
 
 class LocalMember(msgspec.Struct, frozen=True):
@@ -75,16 +85,28 @@ class LocalMember(msgspec.Struct, frozen=True):
 
 
 class GossipMember(msgspec.Struct, frozen=True):
-    """An immutable snapshot of one member, as this node sees it."""
+    """An immutable snapshot of one member, as this node sees it.
+
+    Example:
+        >>> (member,) = node.discovery.members()
+        >>> member.name == node.name, member.state.name
+        (True, 'ALIVE')
+    """
 
     node_id: NodeId
+    """The node's unique ID, which survives a restart if the node has a data directory."""
     boot: BootId
     """The boot ID, or 0 if we only know that the member died or left."""
     name: str
+    """The node's human-readable name."""
     address: Address
+    """The address that the node advertises for both UDP and TCP."""
     state: MemberState
+    """Whether the member is alive, suspect, dead or has left."""
     incarnation: Incarnation
+    """A counter that the member increments to refute a suspicion or publish a change."""
     labels: dict[str, str]
+    """The labels from the node's settings."""
     record: bytes
     """The latest complete record, which remains in place while a newer one is being fetched."""
     record_hash: int

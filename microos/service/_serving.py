@@ -111,6 +111,8 @@ class HandlerCall(msgspec.Struct):
     """The handler."""
     identity: Identity | None = None
     """The account on whose behalf the call is made, or None if it has no valid token."""
+    node: str = ""
+    """The ID of the calling node, taken from the connection."""
 
 
 class HandlerFailed(msgspec.Struct, frozen=True):
@@ -234,6 +236,7 @@ def _bind(
             name,
             call.reply_metadata,
             call.identity,
+            call.node,
         )
         with call_context(runner.node, current):
             return await call._run(*call.arguments)
@@ -258,6 +261,7 @@ def _bind(
                 call.reply_metadata,
                 function,
                 call.identity,
+                call.node,
             ),
         )
 

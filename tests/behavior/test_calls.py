@@ -117,6 +117,21 @@ async def test_invalid_calls_are_rejected(app: App) -> None:
         await node.wait_ready(wrong)
 
 
+async def test_handler_middleware_preserves_the_calling_node(app: App) -> None:
+    shop = Service("shop")
+
+    @shop.rpc
+    async def calling_node() -> str:
+        return microos.current_call().node
+
+    @microos.middleware("handler")
+    async def passthrough(call: Any, proceed: Any) -> Any:
+        return await proceed(call)
+
+    async with app.open(shop, middleware=[passthrough]) as node:
+        assert await node.call(calling_node) == node.statistics().node
+
+
 async def test_middleware_can_raise_respond_and_change_metadata(app: App) -> None:
     shop = Service("shop")
     seen: list[dict[str, str]] = []
