@@ -48,9 +48,9 @@ TARGETS: Sequence[Callable[[int], object]] = (
     bootstrap.test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap,
     ring.test_no_request_or_answer_stops_the_core,
     rpc.test_nonsense_raises_only_protocol_errors,
-    machines.test_no_command_stops_the_machines,
+    machines.test_no_command_crashes_the_state_machines,
     node.test_a_node_survives_nonsense_on_every_channel,
-    lambda seed: runs.test_a_member_that_sends_nonsense_breaks_no_promise_of_the_others(
+    lambda seed: runs.test_guarantees_hold_while_a_member_sends_random_messages(
         seed, "node" if seed % 4 == 0 else "cores"
     ),
 )

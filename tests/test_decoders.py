@@ -18,7 +18,7 @@ from microos._base.codec import BatchDecoder, Decoder, encode_in_order
 from microos._base.types import BootId
 from microos._net import wire
 from microos.errors import RemoteProtocolError
-from tests.sim.nonsense import Nonsense, changed
+from tests.sim.fuzzer import Nonsense, changed
 
 LABEL = 7
 

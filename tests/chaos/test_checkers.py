@@ -38,7 +38,7 @@ def test_finds_a_write_that_takes_effect_twice(bucket: str) -> None:
     assert rules(*history, done("get", key, 5, 6, value="a")) == ["register"]
 
 
-def test_finds_the_effect_of_a_write_that_was_reported_as_not_done() -> None:
+def test_finds_a_failed_write_that_took_effect() -> None:
     put = done("put", "plain/1", 0, 1, value="a", outcome="nothing")
 
     assert rules(put, done("get", "plain/1", 2, 3)) == []
@@ -52,7 +52,7 @@ def test_finds_two_conditional_writes_over_one_value() -> None:
     assert rules(first, done("put", "atomic/1", 2, 3, value="b", expected=None)) == ["register"]
 
 
-def test_finds_a_conflict_with_a_value_that_is_gone() -> None:
+def test_finds_a_conflict_with_an_overwritten_value() -> None:
     error = "ConflictError: expected version 9"
     conflict = {"value": "c", "outcome": "nothing", "error": error, "version": 1}
     history = [

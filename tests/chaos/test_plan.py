@@ -16,7 +16,7 @@ def test_every_kind_of_fault_leads_a_round_before_any_repeats() -> None:
     assert {faults[0].kind for faults in islice(rounds(3), len(KINDS))} == {*KINDS}
 
 
-def test_a_fault_that_ends_several_processes_has_its_round_to_itself() -> None:
+def test_a_fault_that_stops_several_processes_never_overlaps_another() -> None:
     for faults in islice(rounds(4), 500):
         ended = [fault for fault in faults if fault.kind in ENDING]
         assert len(ended) <= 1

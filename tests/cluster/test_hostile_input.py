@@ -52,7 +52,7 @@ from microos.ring.messages import AnyRingRequest, RingRequestBatch
 from microos.ring.planner import InSyncReport
 from microos.rpc.messages import CallFrame
 from microos.trace._traces import KEEP, TraceQuery
-from tests.sim.nonsense import Nonsense
+from tests.sim.fuzzer import Nonsense
 from tests.sim.scenario import Cluster, run_cluster
 
 CHANNELS: dict[Channel, Any] = {

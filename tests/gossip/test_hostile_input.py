@@ -47,7 +47,7 @@ from microos.gossip.messages import (
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
 from tests.gossip.network import Simulation, address, member, present
-from tests.sim.nonsense import Nonsense
+from tests.sim.fuzzer import Nonsense
 
 MOST = 2**62
 """The highest incarnation that a message can carry."""

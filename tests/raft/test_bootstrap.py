@@ -32,7 +32,7 @@ from microos.raft.bootstrap import (
 )
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
-from tests.sim.nonsense import Nonsense
+from tests.sim.fuzzer import Nonsense
 
 SETTINGS = RaftSettings()
 FIVE = tuple(Address(f"10.0.0.{n}", 7000) for n in range(1, 6))

@@ -22,7 +22,7 @@ from microos.raft.messages import (
     decode_message,
 )
 from tests.raft.network import E, Network, configuration, core, drain, follower
-from tests.sim.nonsense import Nonsense
+from tests.sim.fuzzer import Nonsense
 
 
 class Stranger:

@@ -29,7 +29,7 @@ from microos.ring.messages import (
 from microos.ring.version_clock import STAMP_MAX, STEP, VersionClock
 from tests.ring.harness import NAME, Harness, entry
 from tests.ring.log import owner
-from tests.sim.nonsense import Nonsense, store_fields
+from tests.sim.fuzzer import Nonsense, store_fields
 
 
 @pytest.mark.seeds(30)

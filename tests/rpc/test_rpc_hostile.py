@@ -28,7 +28,7 @@ from microos.rpc.messages import (
     ResponseFrame,
 )
 from tests.rpc.pair import in_flight
-from tests.sim.nonsense import Nonsense
+from tests.sim.fuzzer import Nonsense
 
 ids = st.integers(1, 6)
 small = st.binary(max_size=9)

@@ -16,8 +16,8 @@ import argparse
 import gc
 from pathlib import Path
 
-from tests.scale import gossip, regions, whole
-from tests.scale.picture import parse, render, table
+from tests.scale import full_nodes, gossip, regions
+from tests.scale.chart import parse, render, table
 
 RESULTS = Path("benchmarks/results")
 PICTURE = Path("docs/images/scale.svg")
@@ -42,7 +42,7 @@ def main() -> None:
     gc.enable()
     gc.set_threshold(200_000, 50, 100)
     if options.full_nodes:
-        text += f"\n{whole.measure(options.full_nodes).summary()}\n\n{regions.measure()}\n"
+        text += f"\n{full_nodes.measure(options.full_nodes).summary()}\n\n{regions.measure()}\n"
     print(f"\n{text}", end="")
     (RESULTS / "scale.txt").write_text(text, encoding="utf-8")
     PICTURE.write_text(render(parse(text)), encoding="utf-8")

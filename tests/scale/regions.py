@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import microos
 from microos.settings import Settings
-from tests.scale.whole import PRICE, shop
+from tests.scale.full_nodes import PRICE, shop
 from tests.sim.scenario import Cluster, run_cluster
 
 ZONES = ("eu/a", "eu/b", "eu/a", "us/a", "us/b", "us/a")

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from microos._cluster.membership import directory
-from tests.scale import gossip, whole
+from tests.scale import full_nodes, gossip
+from tests.scale.chart import parse, render
 from tests.scale.gossip import Figures
-from tests.scale.picture import parse, render
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.system
@@ -27,11 +27,11 @@ def assert_scales(found: list[Figures]) -> None:
         assert each.slowest <= each.bound
 
 
-def test_the_traffic_of_a_node_does_not_grow_with_the_cluster() -> None:
+def test_per_node_traffic_does_not_grow_with_the_cluster() -> None:
     assert_scales([gossip.measure(size) for size in (50, 400)])
 
 
-def test_the_saved_figures_hold_and_match_their_picture() -> None:
+def test_saved_results_meet_the_bounds_and_match_the_chart() -> None:
     found = parse(TABLE.read_text(encoding="utf-8"))
 
     assert [each.nodes for each in found] == [100, 1000, 5000]
@@ -43,14 +43,14 @@ def test_the_saved_figures_hold_and_match_their_picture() -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 def test_many_nodes_recover_from_faults_and_lose_nothing() -> None:
-    outcome = whole.measure(20)
+    outcome = full_nodes.measure(20)
 
     assert outcome.roles["observer"] == 5
     assert sum(outcome.failed.values()) <= 0.2 * sum(outcome.done.values())
 
 
 @pytest.mark.sim
-def test_a_node_reacts_to_many_changes_of_members_together(
+def test_a_node_batches_bursts_of_membership_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(directory, "THROTTLE_ABOVE", 0)

@@ -150,7 +150,7 @@ def streams(number: int) -> Outcome:
     return _outcome(number, sim)
 
 
-def quarrel(number: int) -> Outcome:
+def diverging_logs(number: int) -> Outcome:
     """Repeatedly isolate or crash the leader and other members.
 
     Each append carries a single entry, so the members' logs diverge.
@@ -196,7 +196,7 @@ def quarrel(number: int) -> Outcome:
     return _cores(config, plan)
 
 
-def restless(number: int) -> Outcome:
+def repeated_crashes(number: int) -> Outcome:
     """Repeatedly crash nodes that have slow disks and are under load."""
     config, _ = draw(number, 3, 16, "node")
     config = msgspec.structs.replace(
@@ -212,7 +212,7 @@ def restless(number: int) -> Outcome:
     return _nodes(config, plan)
 
 
-def parted(number: int) -> Outcome:
+def isolated_lock_owners(number: int) -> Outcome:
     """Isolate nodes in turn while they hold locks with short leases."""
     timeout = 0.5
     config, _ = draw(number, 3, 18, "node")
@@ -384,7 +384,7 @@ class _Usurped(NodesSimulation):
         self.sim.after(duration + SECOND, self.direct)
 
 
-def usurped(number: int) -> Outcome:
+def deposed_leader(number: int) -> Outcome:
     """Depose a leader without its knowledge while it holds a lock."""
     timeout = 0.5
     config, _ = draw(number, 3, 24, "node")
@@ -397,7 +397,7 @@ def usurped(number: int) -> Outcome:
     return _outcome(number, sim)
 
 
-def slumber(number: int) -> Outcome:
+def paused_leader(number: int) -> Outcome:
     """Isolate and pause each leader, and resume it after a new one is elected."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
@@ -415,7 +415,7 @@ def slumber(number: int) -> Outcome:
     return _cores(config, plan)
 
 
-def deserted(number: int) -> Outcome:
+def departing_leaders(number: int) -> Outcome:
     """Remove successive leaders on a lossy network until only one member remains."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
@@ -429,7 +429,7 @@ def deserted(number: int) -> Outcome:
     return _cores(config, [Fault(at * SECOND, "leave", {"node": LEADER}) for at in (2, 3, 4, 5)])
 
 
-def worn(number: int) -> Outcome:
+def failing_fsync(number: int) -> Outcome:
     """Make fsync fail occasionally. Each failure must terminate the member, which restarts."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
@@ -447,7 +447,7 @@ def worn(number: int) -> Outcome:
     return _cores(config, plan)
 
 
-def rotten(number: int) -> Outcome:
+def bit_rot(number: int) -> Outcome:
     """Open a multi-segment log in which one bit has been flipped."""
     return trio.run(_rotten, number)
 
@@ -479,7 +479,7 @@ async def _rotten(number: int) -> Outcome:
     )
 
 
-def moving(number: int) -> Outcome:
+def ring_churn(number: int) -> Outcome:
     """Run a busy KV store whose ring keeps changing as nodes are isolated or crash.
 
     Crashes are far enough apart for lost replicas to be restored, so no acknowledged write may be
@@ -567,7 +567,7 @@ class _Belated(CoresSimulation):
             self.sim.after(SECOND // 2, self.direct)
 
 
-def belated(number: int) -> Outcome:
+def delayed_writes(number: int) -> Outcome:
     """Delay writes until after the tombstone for their key has been purged."""
     config = _forgetful(number, random.Random(f"belated/{number}"))
     assert config.store is not None
@@ -746,7 +746,7 @@ def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outc
     return _outcome(number, sim)
 
 
-def emptied(number: int) -> Outcome:
+def stale_owners(number: int) -> Outcome:
     """Keep former owners unaware that their slot has moved."""
     return _staged(number, _Emptied, random.Random(f"emptied/{number}"))
 
@@ -756,7 +756,7 @@ def bridged(number: int) -> Outcome:
     return _staged(number, _Bridged, random.Random(f"bridged/{number}"))
 
 
-def hasty(number: int) -> Outcome:
+def short_timeouts(number: int) -> Outcome:
     """Make frequent calls, many of which time out before the response arrives."""
     config, plan = _moving(number, random.Random(f"hasty/{number}"))
     assert config.store is not None
@@ -764,7 +764,7 @@ def hasty(number: int) -> Outcome:
     return _cores(config, plan)
 
 
-def dozed(number: int) -> Outcome:
+def paused_nodes(number: int) -> Outcome:
     """Pause each node for long enough to be declared dead."""
     config, _ = draw(number, 3, 20, "node")
     config = _calm(config, timeout=0.5)
@@ -804,7 +804,7 @@ def events(number: int) -> Outcome:
     return _cores(_eventful(config), plan)
 
 
-def forgotten_events(number: int) -> Outcome:
+def short_retention(number: int) -> Outcome:
     """Run nodes with skewed clocks and an event retention of a few seconds."""
     config, _ = draw(number, 3, 16, "node")
     config = _eventful(_calm(config, timeout=0.5), keep_seconds=4)
@@ -903,7 +903,7 @@ def evicted(number: int) -> Outcome:
     return _tested(number, "kv.evicted", test)
 
 
-def vanished(number: int) -> Outcome:
+def mass_failure(number: int) -> Outcome:
     """Make most of the members disappear simultaneously."""
     return _tested(
         number,

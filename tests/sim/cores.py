@@ -500,5 +500,5 @@ class CoresSimulation(Layer):
         if member.host.id not in member.machines.configuration.members():
             self._left[number] = None
             self._gone.append(member.host.id)
-            self.sim.sometimes("raft.left_for_ever")
+            self.sim.sometimes("raft.decommissioned")
             self.sim.after(0, lambda: self.crash(number, silent=False))

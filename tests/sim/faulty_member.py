@@ -36,7 +36,7 @@ from microos.ring.core import StoreCore
 from microos.ring.messages import AnyRingRequest, AnyRingResponse, RingRequestBatch
 from microos.ring.planner import InSyncReport
 from microos.rpc.messages import Frame
-from tests.sim.nonsense import Nonsense, store_fields
+from tests.sim.fuzzer import Nonsense, store_fields
 
 NAMES = (b"nonsense\0k", b"nonsense\0l", b"nonsense\0m")
 """Keys that the workload does not use."""

@@ -199,7 +199,7 @@ class NodesSimulation(Layer):
             self.sim.fail("liveness", "sync.abandoned", f"locks are never released: {names}")
 
         if self.is_operated and self.sim.counts.get("ring.ReplicasLost"):
-            self.sim.fail("safety", "operator.copies", "the operator's actions lost keys")
+            self.sim.fail("safety", "operator.replicas", "the operator's actions lost keys")
 
         if self.config.has_features:
             running = {m.process: m.node for m in staying if m.process and m.node}

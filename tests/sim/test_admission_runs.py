@@ -88,7 +88,7 @@ class Simulation:
 
 @pytest.mark.seeds(1)
 @pytest.mark.system
-def test_members_stay_together_and_revoked_machines_stay_out(seed: int) -> None:
+def test_members_converge_and_revoked_machines_stay_out(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         sim = Simulation(cluster, Random(seed))
         cluster.set_fault_profile(loss=0.01)

@@ -27,7 +27,7 @@ def test_planted_bug_is_found(canary: Canary) -> None:
 
     assert any(fnmatchcase(found["cause"], wanted) for wanted in canary.dies), found
     if found["number"] != canary.seeds[0]:
-        assert_unchanged_code_passes(canary, found["number"])
+        assert_unmodified_code_passes(canary, found["number"])
 
 
 @pytest.mark.slow
@@ -35,15 +35,15 @@ def test_planted_bug_is_found(canary: Canary) -> None:
 @pytest.mark.prop
 @pytest.mark.sampled("scenario", sorted({canary.scenario for canary in CANARIES}), 8)
 @pytest.mark.system
-def test_unchanged_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
+def test_unmodified_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
     """Run one seed of every eighth scenario, or more with SCALE."""
     found = {canary.seeds[0]: canary for canary in CANARIES if canary.scenario == scenario}
 
     for number in sorted(found)[:scale]:
-        assert_unchanged_code_passes(found[number], number)
+        assert_unmodified_code_passes(found[number], number)
 
 
-def assert_unchanged_code_passes(canary: Canary, number: int) -> None:
+def assert_unmodified_code_passes(canary: Canary, number: int) -> None:
     sound = run_seeds(canary, (number,), ("--sound",))
     assert sound["cause"] == "", sound
 

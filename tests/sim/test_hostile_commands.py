@@ -32,7 +32,7 @@ from microos.ring.placement import digest
 from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
 from microos.sync._machine import LockMachine
-from tests.sim.nonsense import Nonsense
+from tests.sim.fuzzer import Nonsense
 
 COMMANDS: dict[int, Any] = {
     0: SystemCommand,
@@ -139,7 +139,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
 
 
 @pytest.mark.seeds(15)
-def test_no_command_stops_the_machines(seed: int) -> None:
+def test_no_command_crashes_the_state_machines(seed: int) -> None:
     """The resulting state is valid and survives a snapshot round trip."""
     rng = random.Random(seed)
     machines = new_machines()

@@ -32,7 +32,7 @@ def _in_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.prop
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1000])
-def test_cores_pass_the_run_of_seed(seed: int) -> None:
+def test_cores_layer_passes_a_seeded_run(seed: int) -> None:
     verdict = run_seed(seed, size_of(seed), SECONDS, "cores")
 
     assert verdict.failure is None, verdict
@@ -43,7 +43,7 @@ def test_cores_pass_the_run_of_seed(seed: int) -> None:
 @pytest.mark.prop
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1000, 3), (1001, 4)])
-def test_nodes_pass_the_run_of_seed(seed: int, nodes: int) -> None:
+def test_node_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
     """If there is a fourth node, it is a client."""
     verdict = run_seed(seed, nodes, SECONDS, "node")
 
@@ -55,9 +55,7 @@ def test_nodes_pass_the_run_of_seed(seed: int, nodes: int) -> None:
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("layer", ["cores", "node"])
-def test_a_member_that_sends_nonsense_breaks_no_promise_of_the_others(
-    seed: int, layer: str
-) -> None:
+def test_guarantees_hold_while_a_member_sends_random_messages(seed: int, layer: str) -> None:
     while not has_fault("fuzz", seed, 3, SECONDS, layer):
         seed += 1000
     verdict = run_seed(seed, 3, SECONDS, layer)
@@ -94,7 +92,7 @@ def test_a_rollout_gated_only_by_readiness_loses_nothing(seed: int) -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1000, 3)])
-def test_streams_and_messages_pass_the_run_of_seed(seed: int, nodes: int) -> None:
+def test_streams_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
     verdict = run_seed(seed, nodes, SECONDS, "streams")
 
     assert verdict.failure is None, verdict
@@ -152,7 +150,7 @@ def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_failed_run_writes_a_plan_file_that_fails_equally(
+def test_failed_run_writes_a_plan_file_that_reproduces_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     break_durability(monkeypatch)
@@ -170,7 +168,7 @@ def test_failed_run_writes_a_plan_file_that_fails_equally(
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_interrupted_seed_run_continues_where_it_stopped(
+def test_interrupted_seed_batch_resumes_where_it_stopped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: 1)

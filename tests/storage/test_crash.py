@@ -10,7 +10,7 @@ import pytest
 from microos._storage.files import CorruptionError
 from microos._storage.memory import MemoryDisk
 from microos._storage.recovery import segment_name
-from tests.sim.nonsense import changed
+from tests.sim.fuzzer import changed
 from tests.storage.history import (
     State,
     Step,

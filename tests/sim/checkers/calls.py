@@ -2,7 +2,7 @@
 
 | invariant | meaning |
 |---|---|
-| rpc.answer | a call gets its own response, from the node that was called |
+| rpc.response | a call gets its own response, from the node that was called |
 | rpc.once | a handler starts at most once per call; for an idempotent call, once per attempt |
 | rpc.no_effect | no handler starts for a call that failed with `UnavailableError` |
 | rpc.deadline | every call ends by its deadline if the caller's process is running |
@@ -37,7 +37,7 @@ class CallChecker:
         operation = self.history[number]
         operation.begun += 1
         if operation.callee != callee:  # Both are empty if the router selected the instance.
-            self._fail("answer", f"{operation} arrived at {callee}")
+            self._fail("response", f"{operation} arrived at {callee}")
         if operation.begun > operation.begun_max:
             self._fail("once", f"a handler started again for {operation}")
         if operation.outcome == "unavailable":
@@ -55,7 +55,7 @@ class CallChecker:
         if operation.outcome == "unavailable" and operation.begun:
             self._fail("no_effect", f"a handler started for {operation}")
         if answer not in (None, (operation.number, operation.callee)):
-            self._fail("answer", f"{operation} got the response for (call, node) {answer}")
+            self._fail("response", f"{operation} got the response for (call, node) {answer}")
 
     def final(self, since_ns: int, running: Mapping[str, float]) -> None:
         """Check the history at the end of the quiet tail.

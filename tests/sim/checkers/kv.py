@@ -14,7 +14,7 @@
 | kv.all_clear | no node reports full replication while a replica is missing |
 | kv.settled_early | new owners take over a slot only after a quorum of them is in sync |
 | kv.settled | at the end every slot has settled on running owners |
-| kv.copies, kv.lost | at the end all replicas agree, and no acknowledged write is lost |
+| kv.replicas, kv.lost | at the end all replicas agree, and no acknowledged write is lost |
 | kv.service, kv.deadline | operations succeed in the quiet tail; each ends by its deadline |
 
 The rules apply to operations at `quorum` only. `kv.hidden` implies most of the others and detects a
@@ -159,7 +159,7 @@ class KvChecker:
                         self._newest[key].clear()
             elif self._lost_until.get(slot) == inf:
                 self._lost_until[slot] = self._sim.now
-                self._sim.sometimes("kv.copies_lost")
+                self._sim.sometimes("kv.replicas_lost")
 
     def _is_checked(self, operation: KvOperation) -> bool:
         """Return whether the operation began after the latest data loss of its slot."""
@@ -403,7 +403,7 @@ class KvChecker:
         # Some owners may have purged a tombstone that others still have.
         is_gone = all(entry is None or is_tombstone(entry) for entry in entries)
         if len({*found}) != 1 and not is_gone:
-            self._fail("copies", f"{key!r}: {dict(zip(row, found, strict=True))}", "liveness")
+            self._fail("replicas", f"{key!r}: {dict(zip(row, found, strict=True))}", "liveness")
         newest = self._newest[key][-1] if self._newest[key] else None
         if newest is None or max(found) >= newest[0]:
             return

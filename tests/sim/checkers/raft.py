@@ -233,7 +233,7 @@ class RaftChecker(LogChecker):
             if message.index > durable.last:
                 self._fail(
                     "durability",
-                    f"{host.name} acknowledges {message.index}, but has persisted only {durable.last}",
+                    f"{host.name} acknowledges {message.index}, but has only {durable.last}",
                 )
 
     def _voted(self, host: Host, term: Term, candidate: NodeId) -> None:

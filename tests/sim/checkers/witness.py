@@ -202,7 +202,7 @@ class Witness:
             first = self._first.get((operation.session, operation.sequence))
             if first is None:
                 if not _is_refused(operation.result):
-                    self._fail("linearizability", "answered_unapplied", f"{operation}")
+                    self._fail("linearizability", "acknowledged_unapplied", f"{operation}")
                 continue
             if not _is_refused(operation.result) and operation.result != first[1]:
                 self._fail(

@@ -132,13 +132,13 @@ class StoreWorkload(StoreUsers):
         def done(result: object) -> None:
             error = result if isinstance(result, MicroosError) else None
             if error is None:
-                self._note(operation, result)
+                self._record_result(operation, result)
             self._finish(operation, error)
             then()
 
         self._driver.post(begin, done)
 
-    def _note(self, operation: KvOperation, result: object) -> None:
+    def _record_result(self, operation: KvOperation, result: object) -> None:
         if isinstance(result, int):
             operation.version = operation.shown = result
             return

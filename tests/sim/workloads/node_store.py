@@ -216,7 +216,7 @@ class StoreWorkload(StoreUsers):
         except RemoteError as error:
             operation.outcome = "rejected"
             if f"call {number}" not in str(error):
-                self._sim.fail("safety", "rpc.answer", f"{operation} failed with {error}")
+                self._sim.fail("safety", "rpc.response", f"{operation} failed with {error}")
         except MicroosError as error:
             operation.outcome = outcome_of(error)
             operation.error = f"{type(error).__name__}: {error}"

@@ -9,7 +9,7 @@
 | invariant | meaning |
 |---|---|
 | stream.order | items arrive in order, and none is lost or repeated |
-| stream.whole | a stream that ends without an error has delivered all its items |
+| stream.complete | a stream that ends without an error has delivered all its items |
 | stream.service | streams succeed in the quiet tail |
 | stream.left | at the end, no handler and no stream is left, except those of clients |
 | message.once | a subscriber gets a message at most once, and only one per group does |
@@ -208,7 +208,7 @@ class StreamWorkload:
                 if found % 500 == 0:
                     await self._sleep(wait)
         if found != last:
-            self._checker.fail("stream.whole", f"count ended after {found} of {last} items")
+            self._checker.fail("stream.complete", f"count ended after {found} of {last} items")
 
     async def _send(self, node: Node) -> None:
         """Send a stream."""
@@ -216,7 +216,7 @@ class StreamWorkload:
         async with aclosing(self._numbers(last)) as numbers:
             found = await node.call(COLLECT, numbers)
         if found != last:
-            self._checker.fail("stream.whole", f"collect got {found} of {last} items")
+            self._checker.fail("stream.complete", f"collect got {found} of {last} items")
 
     async def _echo(self, node: Node) -> None:
         """Send a stream, and read it back."""
@@ -225,7 +225,7 @@ class StreamWorkload:
             async for _ in self._in_order("echoed", numbers):
                 found += 1
         if found != last:
-            self._checker.fail("stream.whole", f"echo returned {found} of {last} items")
+            self._checker.fail("stream.complete", f"echo returned {found} of {last} items")
 
     async def _numbers(self, last: int) -> AsyncGenerator[int, None]:
         for number in range(last):
