@@ -18,7 +18,7 @@ from microos._base.codec import BatchDecoder, Decoder, encode_in_order
 from microos._base.types import BootId
 from microos._net import wire
 from microos.errors import RemoteProtocolError
-from tests.sim.fuzzer import Nonsense, changed
+from tests.sim.fuzzer import MessageFuzzer, mutate
 
 LABEL = 7
 
@@ -49,7 +49,7 @@ def _expected(name: str, value: Any) -> Iterator[Any]:
 @pytest.mark.seeds(20)
 def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
     rng = random.Random(seed)
-    nonsense = Nonsense(rng)
+    nonsense = MessageFuzzer(rng)
     for decode, kind in decoders():
         data = encode_in_order(nonsense.of(kind))
         for _ in range(5):
@@ -60,7 +60,7 @@ def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
             else:
                 # Any message that a node accepts must also be encodable.
                 decode(encode_in_order(value[0] if isinstance(decode, BatchDecoder) else value))
-            data = changed(rng, data)
+            data = mutate(rng, data)
 
 
 @pytest.mark.seeds(20)
@@ -69,9 +69,9 @@ def test_changed_packets_raise_only_protocol_errors(seed: int) -> None:
     for _ in range(50):
         packet = wire.pack_datagram(LABEL, BootId(7), 1, rng.randbytes(30))
         with suppress(RemoteProtocolError):
-            wire.unpack_datagram(changed(rng, packet), LABEL)
+            wire.unpack_datagram(mutate(rng, packet), LABEL)
         frames = b"".join(wire.pack_frame(channel, rng.randbytes(9)) for channel in wire.Channel)
-        reader, data = wire.FrameReader(), changed(rng, wire.pack_preface(LABEL) + frames)
+        reader, data = wire.FrameReader(), mutate(rng, wire.pack_preface(LABEL) + frames)
         with suppress(RemoteProtocolError):
             wire.unpack_preface(data[: wire.PREFACE_SIZE], LABEL)
         with suppress(RemoteProtocolError):

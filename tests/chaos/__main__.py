@@ -34,7 +34,7 @@ from tests.chaos.plan import KINDS, NODES, rounds
 
 FOLDER = Path("build/chaos")
 
-SHOWN = 60
+OPERATIONS_PRINTED = 60
 """Maximum number of operations printed per anomaly, counting back from the most recent."""
 
 PAUSE = 2.0
@@ -104,7 +104,9 @@ def report(history: Sequence[Operation]) -> int:
     faults = [operation for operation in history if operation.kind == "fault"]
     for anomaly in anomalies:
         print(f"\nANOMALY ({anomaly.rule}) {anomaly.detail}")
-        shown = sorted(anomaly.operations, key=lambda operation: operation.begun)[-SHOWN:]
+        shown = sorted(anomaly.operations, key=lambda operation: operation.begun)[
+            -OPERATIONS_PRINTED:
+        ]
         first, last = shown[0].begun, max(operation.ended or operation.begun for operation in shown)
         near = [
             operation

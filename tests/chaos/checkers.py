@@ -34,7 +34,7 @@ REGISTERS = ("plain", "atomic", "durable", "config")
 GRACE = 1.0
 """Seconds by which an operation may overrun its deadline, to allow for a busy machine."""
 
-HANGS = 30.0
+HUNG_AFTER = 30.0
 """Seconds past its deadline after which an unfinished operation of a live process counts as
 hung.
 """
@@ -81,7 +81,7 @@ def _registers(operations: list[Operation]) -> Iterator[Anomaly]:
     if impossible is None:
         return
     ended = impossible.ended or inf
-    shown = _smallest([operation for operation in operations if operation.begun <= ended])
+    shown = _shrink([operation for operation in operations if operation.begun <= ended])
     yield Anomaly(
         "register", f"{impossible.key}: no order of operations explains {impossible.id}", shown
     )
@@ -126,7 +126,7 @@ def _step(operation: Operation, values: dict[int, str | None]) -> Step | None:
     )
 
 
-def _smallest(operations: list[Operation]) -> list[Operation]:
+def _shrink(operations: list[Operation]) -> list[Operation]:
     """Shrink a non-linearizable history to the operations that demonstrate the anomaly.
 
     Two kinds of removal are safe because they cannot create an anomaly: a single read, and a write
@@ -276,7 +276,7 @@ def _deadlines(history: Sequence[Operation]) -> Iterator[Anomaly]:
         elif (
             operation.timeout
             and operation.ended is None
-            and last[_process(operation)] > operation.begun + operation.timeout + HANGS
+            and last[_process(operation)] > operation.begun + operation.timeout + HUNG_AFTER
         ):
             yield Anomaly("deadline", f"{operation.key}: never ended", [operation])
 

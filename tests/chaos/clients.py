@@ -37,8 +37,8 @@ BULK = 200_000
 PERIOD = 20.0
 """Seconds for which a set of hot keys stays in use."""
 
-BUSY_KEYS = 8
-LASTING_KEYS = 30
+HOT_KEYS = 8
+LONG_LIVED_KEYS = 30
 DOCUMENTS = ("one", "other", "shared.left", "shared.right")
 """Two separate documents, and two paths within a third."""
 
@@ -73,7 +73,7 @@ def work(recorder: Recorder) -> microos.Service:
 
     @service.rpc
     async def once(key: str, seconds: float) -> str:
-        recorder.note("handle", key)
+        recorder.record("handle", key)
         await anyio.sleep(seconds)
         return key
 
@@ -84,7 +84,7 @@ def work(recorder: Recorder) -> microos.Service:
     @service.on(TOPIC, group="work", durable=True)
     async def consume(key: str) -> None:
         await anyio.sleep(STEP)
-        recorder.note("handle", key)
+        recorder.record("handle", key)
 
     return service
 
@@ -109,7 +109,7 @@ class Clients:
         }
         self._topic = node.event.topic(TOPIC, str)
         self._known: dict[str, Known] = {}
-        self._is_resting = False
+        self._is_stopping = False
         self._has_stopped = anyio.Event()
 
     async def run(self) -> None:
@@ -128,13 +128,13 @@ class Clients:
             await anyio.sleep(STALL / 2)
 
     async def _repeat(self, do: Callable[[], Awaitable[object]]) -> None:
-        while not self._is_resting:
+        while not self._is_stopping:
             await anyio.sleep(self._random.expovariate(1.0 / THINK))
             await do()
 
     async def stop(self) -> None:
         """Stop issuing operations and wait for those in flight."""
-        self._is_resting = True
+        self._is_stopping = True
         await self._has_stopped.wait()
 
     # Random choice of the next operation.
@@ -184,18 +184,18 @@ class Clients:
     async def _use_events(self) -> None:
         timeout = self._random.choice(TIMEOUTS)
         with self._recorder.attempt("publish", timeout=timeout) as operation:
-            partition_key = str(self._random.randrange(BUSY_KEYS))
+            partition_key = str(self._random.randrange(HOT_KEYS))
             await self._topic.publish(operation.key, key=partition_key, timeout=timeout)
 
     def _key(self, bucket: str) -> str:
         if self._random.random() < 0.25:
-            return self.lasting_keys(bucket)[self._random.randrange(LASTING_KEYS)]
+            return self.long_lived_keys(bucket)[self._random.randrange(LONG_LIVED_KEYS)]
         period = int(monotonic() / PERIOD)
-        return f"{self._prefix(bucket)}.{period}.{self._random.randrange(BUSY_KEYS)}"
+        return f"{self._prefix(bucket)}.{period}.{self._random.randrange(HOT_KEYS)}"
 
-    def lasting_keys(self, bucket: str) -> list[str]:
+    def long_lived_keys(self, bucket: str) -> list[str]:
         """Return the keys that stay in use for the entire run."""
-        return [f"{self._prefix(bucket)}.{number}" for number in range(LASTING_KEYS)]
+        return [f"{self._prefix(bucket)}.{number}" for number in range(LONG_LIVED_KEYS)]
 
     def _prefix(self, bucket: str) -> str:
         return f"{bucket}/{0 if bucket == 'durable' else self._store}"
@@ -212,8 +212,8 @@ class Clients:
             share: This node reads all keys, but writes only keys `share`, `share + shares`, …
         """
         todo: list[Callable[[], Awaitable[Operation]]] = []
-        plain = self.lasting_keys("plain")
-        atomic = [key for bucket in self._buckets for key in self.lasting_keys(bucket)]
+        plain = self.long_lived_keys("plain")
+        atomic = [key for bucket in self._buckets for key in self.long_lived_keys(bucket)]
         todo += [partial(self.get, key, LONG_TIMEOUT) for key in plain]
         todo += [partial(self.put, key, LONG_TIMEOUT) for key in plain[share::shares]]
         todo += [partial(self.read, key, LONG_TIMEOUT) for key in atomic]
@@ -242,7 +242,7 @@ class Clients:
         position = 0
         while events := await self._node.event.search(TOPIC, after=position, limit=1000):
             for event in events:
-                self._recorder.note("audit", event.value)
+                self._recorder.record("audit", event.value)
             position = events[-1].position
 
     async def lag(self) -> int:
@@ -343,7 +343,7 @@ class Clients:
             operation.version = await self._node.config.delete(_path(key), timeout=timeout)
         return operation
 
-    async def write_much(self) -> None:
+    async def fill_log(self) -> None:
         """Write enough data to overflow a segment of the Raft log."""
         for _ in range(SEGMENT_BYTES // BULK + 2):
             with suppress(MicroosError):

@@ -29,7 +29,7 @@ from microos._security.keyring import format_key
 from microos.errors import UnavailableError
 from tests.chaos.history import Recorder
 from tests.chaos.plan import MEMBERS, NODES, Fault
-from tests.chaos.worker import Start
+from tests.chaos.worker import WorkerConfig
 
 RECOVERY = 30.0
 """Seconds after the faults end by which all operations must work again."""
@@ -120,7 +120,7 @@ class Machine:
             settings["data_dir"] = str(self._disk / "data")
         else:
             settings["client"] = True
-        start = Start(
+        start = WorkerConfig(
             number=self.number,
             nodes=NODES,
             starts=self._starts,
@@ -146,7 +146,7 @@ class Machine:
         code = await process.wait()
         if process is self._process:
             error = f"exit status {code}; see {self._cluster.log_of(self.number)}"
-            self._cluster.recorder.note("crash", f"cluster/n{self.number}", error=error)
+            self._cluster.recorder.record("crash", f"cluster/n{self.number}", error=error)
 
     async def end(self, number: signal.Signals, *, must_succeed: bool = False) -> None:
         """Send a signal and wait for the process to exit, with status 0 if `must_succeed`."""
@@ -158,12 +158,12 @@ class Machine:
             await process.wait()
         if process.returncode is None:
             error = f"still running {STOPPING:g} s after {number.name}"
-            self._cluster.recorder.note("crash", f"cluster/n{self.number}", error=error)
+            self._cluster.recorder.record("crash", f"cluster/n{self.number}", error=error)
             process.kill()
             await process.wait()
         elif must_succeed and process.returncode:
             error = f"exit status {process.returncode} after {number.name}"
-            self._cluster.recorder.note("crash", f"cluster/n{self.number}", error=error)
+            self._cluster.recorder.record("crash", f"cluster/n{self.number}", error=error)
 
     def signal(self, number: signal.Signals) -> None:
         if self._process is not None:
@@ -192,18 +192,18 @@ class Machine:
             return False
         return True
 
-    async def ask(self, *words: object) -> str:
+    async def request(self, *words: object) -> str:
         """Send a line to the worker and return its response."""
         process = self._process
         if process is None or process.stdout is None or not await self.send(*words):
             return "the node is not running"
-        answer = b""
-        while not answer.endswith(b"\n"):
+        response = b""
+        while not response.endswith(b"\n"):
             more = await process.stdout.receive_some()
             if not more:
                 return "the node exited without responding"
-            answer += more
-        return answer.decode().strip()
+            response += more
+        return response.decode().strip()
 
 
 class Cluster:
@@ -321,7 +321,7 @@ class Cluster:
         with self.recorder.attempt("recover", f"cluster/n{machine.number}"):
             problem = "no response"
             with trio.move_on_after(RECOVERY + REPLACEMENT + 10.0):
-                problem = await machine.ask(command, monotonic() + RECOVERY, REPLACEMENT)
+                problem = await machine.request(command, monotonic() + RECOVERY, REPLACEMENT)
             if problem:
                 raise UnavailableError(f"`{command}` failed: {problem}")
 

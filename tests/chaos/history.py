@@ -106,7 +106,7 @@ class Recorder:
         """Write the current state of an operation."""
         self._file.write(self._encoder.encode(operation) + b"\n")
 
-    def note(self, kind: Kind, key: str = "", **facts: Any) -> Operation:
+    def record(self, kind: Kind, key: str = "", **facts: Any) -> Operation:
         """Record the start of an operation, generating a unique key if none is given."""
         id = next(self._ids)
         operation = Operation(
@@ -124,7 +124,7 @@ class Recorder:
         A `MicroosError` is recorded as the outcome and suppressed. A cancelled operation has no end
         time.
         """
-        operation = self.note(kind, key, **facts)
+        operation = self.record(kind, key, **facts)
         began = self.running_time()
         try:
             yield operation

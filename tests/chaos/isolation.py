@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-PROGRAMS = ("unshare", "nsenter", "mount", "ip", "nft")
+REQUIRED_TOOLS = ("unshare", "nsenter", "mount", "ip", "nft")
 
 TRIAL = """
 mount -t tmpfs tmpfs /run && ip netns add trial && ip link add trial type bridge &&
@@ -24,7 +24,7 @@ nft 'table bridge trial {
 
 def reason_to_skip() -> str:
     """Return why this machine cannot run the test, or an empty string if it can."""
-    for program in PROGRAMS:
+    for program in REQUIRED_TOOLS:
         if shutil.which(program) is None:
             return f"{program} is not installed"
     tried = subprocess.run(

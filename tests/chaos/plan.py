@@ -36,13 +36,13 @@ import msgspec
 MEMBERS = 5
 NODES = MEMBERS + 2
 
-ALONE = ("outage", "rollout", "scale_in")
+EXCLUSIVE = ("outage", "rollout", "scale_in")
 """Fault kinds that never overlap with another fault."""
 
-ENDING = ("kill", "replace", "restart", *ALONE)
+TERMINATING = ("kill", "replace", "restart", *EXCLUSIVE)
 """Fault kinds that terminate processes."""
 
-MEMBERS_ONLY = ("disk", "replace", *ALONE)
+MEMBERS_ONLY = ("disk", "replace", *EXCLUSIVE)
 
 SIZES = {
     "split": (1, 2),
@@ -81,8 +81,8 @@ def rounds(seed: int, kinds: Sequence[str] = KINDS) -> Iterator[tuple[Fault, ...
     while True:
         for kind in random.sample(kinds, len(kinds)):
             faults = [_fault(kind, random, after=0.0)]
-            others = [k for k in kinds if k not in ALONE and not {k, kind} <= {*ENDING}]
-            if others and kind not in ALONE and random.random() < 0.5:
+            others = [k for k in kinds if k not in EXCLUSIVE and not {k, kind} <= {*TERMINATING}]
+            if others and kind not in EXCLUSIVE and random.random() < 0.5:
                 faults.append(_fault(random.choice(others), random, after=random.uniform(0.0, 4.0)))
             yield tuple(faults)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from microos.errors import ConflictError, UnavailableError, UncertainError
-from tests.chaos.checkers import HANGS, find_anomalies
+from tests.chaos.checkers import HUNG_AFTER, find_anomalies
 from tests.chaos.history import Kind, Operation, Recorder, read_history
 
 IDS = count(1)
@@ -119,7 +119,7 @@ def test_finds_events_that_are_lost_unhandled_or_stored_despite_an_error() -> No
 
 
 def test_finds_operations_that_run_past_their_deadline() -> None:
-    later = done("get", "plain/2", 10 + HANGS, 11 + HANGS)
+    later = done("get", "plain/2", 10 + HUNG_AFTER, 11 + HUNG_AFTER)
 
     assert rules(done("get", "plain/1", 0, 9, timeout=2.0, ran=2.1), later) == []
     assert rules(done("get", "plain/1", 0, 9, timeout=2.0, ran=9.0), later) == ["deadline"]
@@ -142,7 +142,7 @@ def test_history_records_which_operations_had_no_effect(tmp_path: Path) -> None:
             with recorder.attempt("put", "atomic/1"):
                 if error is not None:
                     raise error
-        recorder.note("put", "atomic/1")  # The process is killed.
+        recorder.record("put", "atomic/1")  # The process is killed.
 
     history = read_history(tmp_path / "history")
     outcomes = ["nothing", "nothing", "unknown", "ok", "unknown"]

@@ -2,7 +2,7 @@
 
     python -m tests.chaos.worker START
 
-START is a `Start` as JSON. On SIGTERM the node drains and stops. Commands arrive on standard input.
+START is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Commands arrive on standard input.
 All but `write` are followed by DEADLINE and MORE, and print one line, which is empty on success:
 
     ready     wait until the readiness probe passes
@@ -35,7 +35,7 @@ from tests.chaos.history import Recorder
 POLL_INTERVAL = 0.1
 
 
-class Start(msgspec.Struct, kw_only=True):
+class WorkerConfig(msgspec.Struct, kw_only=True):
     """The parameters of a worker."""
 
     number: int
@@ -52,13 +52,13 @@ class Start(msgspec.Struct, kw_only=True):
 
 
 def main() -> None:
-    start = msgspec.json.decode(sys.argv[1], type=Start)
+    start = msgspec.json.decode(sys.argv[1], type=WorkerConfig)
     with Path(start.history).open("ab", buffering=0) as file:
         recorder = Recorder(file, f"n{start.number}.{start.starts}")
         anyio.run(live, start, recorder, backend=start.backend)
 
 
-async def live(start: Start, recorder: Recorder) -> None:
+async def live(start: WorkerConfig, recorder: Recorder) -> None:
     """Run the node and its workload until SIGTERM."""
     settings = microos.Settings.load(**start.settings)
     random = Random(f"{start.seed} {start.number} {start.starts}")
@@ -78,7 +78,7 @@ async def live(start: Start, recorder: Recorder) -> None:
 
 
 async def listen(
-    start: Start, node: microos.Node, clients: Clients, tasks: anyio.abc.TaskGroup
+    start: WorkerConfig, node: microos.Node, clients: Clients, tasks: anyio.abc.TaskGroup
 ) -> None:
     """Handle the commands on standard input."""
     while True:
@@ -86,14 +86,19 @@ async def listen(
         for line in os.read(sys.stdin.fileno(), 4096).decode().splitlines():
             command, *numbers = line.split()
             if command == "write":
-                tasks.start_soon(clients.write_much)
+                tasks.start_soon(clients.fill_log)
             else:
                 deadline, more = map(float, numbers)
                 print(await execute(command, start, node, clients, deadline, more), flush=True)
 
 
 async def execute(
-    command: str, start: Start, node: microos.Node, clients: Clients, deadline: float, more: float
+    command: str,
+    start: WorkerConfig,
+    node: microos.Node,
+    clients: Clients,
+    deadline: float,
+    more: float,
 ) -> str:
     """Run a command and return what went wrong, or an empty string."""
     match command:
@@ -102,7 +107,9 @@ async def execute(
         case "check":
             problem = await failures(start, node, clients, deadline)
             return problem or (
-                "" if "client" in start.settings else await shortage(node, deadline + more)
+                ""
+                if "client" in start.settings
+                else await missing_redundancy(node, deadline + more)
             )
         case "stop":
             await clients.stop()
@@ -125,7 +132,9 @@ async def readiness(node: microos.Node, deadline: float) -> str:
     return ""
 
 
-async def failures(start: Start, node: microos.Node, clients: Clients, deadline: float) -> str:
+async def failures(
+    start: WorkerConfig, node: microos.Node, clients: Clients, deadline: float
+) -> str:
     """Return the operations that still fail at the deadline."""
     if reason := await readiness(node, deadline):
         return reason
@@ -133,7 +142,7 @@ async def failures(start: Start, node: microos.Node, clients: Clients, deadline:
     return "; ".join(f"{operation.kind} {operation.key}: {operation.error}" for operation in failed)
 
 
-async def shortage(node: microos.Node, deadline: float) -> str:
+async def missing_redundancy(node: microos.Node, deadline: float) -> str:
     """Wait until the cluster can tolerate the loss of any one node, or return why it can't."""
     while True:
         slots = node.kv.statistics().under_replicated

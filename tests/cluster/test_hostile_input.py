@@ -52,7 +52,7 @@ from microos.ring.messages import AnyRingRequest, RingRequestBatch
 from microos.ring.planner import InSyncReport
 from microos.rpc.messages import CallFrame
 from microos.trace._traces import KEEP, TraceQuery
-from tests.sim.fuzzer import Nonsense
+from tests.sim.fuzzer import MessageFuzzer
 from tests.sim.scenario import Cluster, run_cluster
 
 CHANNELS: dict[Channel, Any] = {
@@ -279,7 +279,7 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
         kernel = cluster[0]._kernel
         calls = kernel.calls
         endpoints = sorted({*calls._inline, *calls._handlers})
-        nonsense = Nonsense(
+        nonsense = MessageFuzzer(
             rng,
             lambda: [pack_position(1, 5)],
             {"node": lambda: stranger, "boot": lambda: kernel.local.boot},

@@ -47,7 +47,7 @@ from microos.gossip.messages import (
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
 from tests.gossip.network import Simulation, address, member, present
-from tests.sim.fuzzer import Nonsense
+from tests.sim.fuzzer import MessageFuzzer
 
 MOST = 2**62
 """The highest incarnation that a message can carry."""
@@ -222,7 +222,7 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
     faulty = processes[3]
     nodes = [process.me.node_id for process in processes] + [NodeId("invented")]
     boots = [process.me.boot for process in processes] + [BootId(7)]
-    nonsense = Nonsense(
+    nonsense = MessageFuzzer(
         rng,
         lambda: [int(member(processes[0], process).incarnation) for process in processes],
         {"node": lambda: rng.choice(nodes), "boot": lambda: rng.choice(boots), "host": lambda: "h"},

@@ -32,7 +32,7 @@ from microos.raft.bootstrap import (
 )
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
-from tests.sim.fuzzer import Nonsense
+from tests.sim.fuzzer import MessageFuzzer
 
 SETTINGS = RaftSettings()
 FIVE = tuple(Address(f"10.0.0.{n}", 7000) for n in range(1, 6))
@@ -354,7 +354,7 @@ def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None
     sim, faulty = Simulation(5, seed), FIVE[4]
     del sim.up[faulty]
     sim.update_all_reachable()
-    nonsense = Nonsense(
+    nonsense = MessageFuzzer(
         sim.random,
         lambda: [core._highest.counter for core in sim.up.values()],
         {

@@ -22,7 +22,7 @@ from microos.raft.messages import (
     decode_message,
 )
 from tests.raft.network import E, Network, configuration, core, drain, follower
-from tests.sim.fuzzer import Nonsense
+from tests.sim.fuzzer import MessageFuzzer
 
 
 class Stranger:
@@ -30,7 +30,7 @@ class Stranger:
 
     def __init__(self, rng: random.Random) -> None:
         self.random = rng
-        self.nonsense = Nonsense(
+        self.nonsense = MessageFuzzer(
             rng,
             self._numbers,
             {"entries": self._entries, "previous_term": self._previous_term, "to": self._node},

@@ -29,7 +29,7 @@ from microos.ring.messages import (
 from microos.ring.version_clock import STAMP_MAX, STEP, VersionClock
 from tests.ring.harness import NAME, Harness, entry
 from tests.ring.log import owner
-from tests.sim.fuzzer import Nonsense, store_fields
+from tests.sim.fuzzer import MessageFuzzer, store_fields
 
 
 @pytest.mark.seeds(30)
@@ -39,7 +39,7 @@ def test_no_request_or_answer_stops_the_core(seed: int) -> None:
     harness = Harness(fast_path=rng.random() < 0.5)
     core = harness.core
     fields = store_fields(rng, core, harness.slot, [NAME, b"b\0l", b"b\0m"])
-    nonsense = Nonsense(rng, lambda: [core.ring.revision, core.me.boot, harness.slot], fields)
+    nonsense = MessageFuzzer(rng, lambda: [core.ring.revision, core.me.boot, harness.slot], fields)
     core.check = lambda: None  # type: ignore[method-assign]  # It is slow.
     for _ in range(60):
         _use(rng, harness)

@@ -28,7 +28,7 @@ from microos.rpc.messages import (
     ResponseFrame,
 )
 from tests.rpc.pair import in_flight
-from tests.sim.fuzzer import Nonsense
+from tests.sim.fuzzer import MessageFuzzer
 
 ids = st.integers(1, 6)
 small = st.binary(max_size=9)
@@ -76,7 +76,7 @@ class Victim:
 @pytest.mark.seeds(20)
 def test_nonsense_raises_only_protocol_errors(seed: int) -> None:
     rng, victim = Random(seed), Victim()
-    nonsense = Nonsense(rng, lambda: range(6))
+    nonsense = MessageFuzzer(rng, lambda: range(6))
     for _ in range(300):
         victim.receive(encode(nonsense.of(Frame)))
         victim.act(rng.randrange(9))

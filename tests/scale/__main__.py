@@ -20,7 +20,7 @@ from tests.scale import full_nodes, gossip, regions
 from tests.scale.chart import parse, render, table
 
 RESULTS = Path("benchmarks/results")
-PICTURE = Path("docs/images/scale.svg")
+CHART = Path("docs/images/scale.svg")
 
 
 def main() -> None:
@@ -45,7 +45,7 @@ def main() -> None:
         text += f"\n{full_nodes.measure(options.full_nodes).summary()}\n\n{regions.measure()}\n"
     print(f"\n{text}", end="")
     (RESULTS / "scale.txt").write_text(text, encoding="utf-8")
-    PICTURE.write_text(render(parse(text)), encoding="utf-8")
+    CHART.write_text(render(parse(text)), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.scale.gossip import Figures
+from tests.scale.gossip import GossipResults
 
 HEADING = "nodes   bytes/s per node   change known   bound   bytes per change   crash known"
 
@@ -13,7 +13,7 @@ LEFT, WIDTH, RIGHT = 110, 260, 150
 """Widths in pixels of the label, bar and value columns."""
 
 
-def table(found: Sequence[Figures]) -> str:
+def table(found: Sequence[GossipResults]) -> str:
     """Return a table with one row per cluster size."""
     lines = [
         f"{each.nodes:>5} {each.rate:>18.0f} {each.slowest:>12.2f} s {each.bound:>5.1f} s "
@@ -23,14 +23,14 @@ def table(found: Sequence[Figures]) -> str:
     return "\n".join([HEADING, *lines, ""])
 
 
-def parse(text: str) -> list[Figures]:
+def parse(text: str) -> list[GossipResults]:
     """Parse the output of `table`."""
     lines = text.partition("\n\n")[0].splitlines()[1:]
     rows = [line.replace(" s", "").split() for line in lines]
-    return [Figures(int(nodes), *map(float, others)) for nodes, *others in rows]
+    return [GossipResults(int(nodes), *map(float, others)) for nodes, *others in rows]
 
 
-def render(found: Sequence[Figures]) -> str:
+def render(found: Sequence[GossipResults]) -> str:
     """Return an SVG with two bar charts: traffic per node, and propagation time."""
     height = ROW * (2 * len(found) + 3)
     lines = [
@@ -55,10 +55,10 @@ def render(found: Sequence[Figures]) -> str:
     return "\n".join([*lines, "</svg>", ""])
 
 
-def _bar(row: int, figures: Figures, part: float, label: str) -> list[str]:
+def _bar(row: int, results: GossipResults, part: float, label: str) -> list[str]:
     y = ROW * row + (ROW - BAR) // 2
     return [
-        f'<text x="{LEFT - 10}" y="{y + 12}" text-anchor="end">{figures.nodes:,} nodes</text>',
+        f'<text x="{LEFT - 10}" y="{y + 12}" text-anchor="end">{results.nodes:,} nodes</text>',
         f'<rect x="{LEFT}" y="{y}" width="{WIDTH * part:.0f}" height="{BAR}" fill="#2a7f62"/>',
         f'<text x="{LEFT + WIDTH + 12}" y="{y + 12}" fill="#444">{label}</text>',
     ]

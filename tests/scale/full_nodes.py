@@ -146,7 +146,7 @@ def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> O
         users.scope.cancel()
         # A straggler may learn of a change only through a full sync. Poll slowly, because at this
         # size each convergence check takes a second of CPU time.
-        while not cluster.is_whole():
+        while not cluster.has_converged():
             await cluster.sleep(1.0)
         outcome.roles = dict(Counter(node.statistics().role for node in cluster.nodes))
         await check(cluster, users)

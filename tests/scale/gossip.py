@@ -48,7 +48,7 @@ _decode = lru_cache(4096)(lambda payload: decode_datagram(payload)[0])
 """Cached because several nodes receive the same datagram."""
 
 
-class Figures(msgspec.Struct, frozen=True):
+class GossipResults(msgspec.Struct, frozen=True):
     """Gossip traffic and propagation delays for one cluster size."""
 
     nodes: int
@@ -228,7 +228,7 @@ def _replace(table: GossipTable, entry: MemberEntry) -> None:
     table._index[entry.address] = {entry.node_id: entry}
 
 
-def measure(count: int, *, seed: int = 0) -> Figures:
+def measure(count: int, *, seed: int = 0) -> GossipResults:
     """Measure a cluster of `count` nodes."""
     nodes = Nodes(count, subjects=3, seed=seed)
     nodes.run(SETTLE)
@@ -249,7 +249,7 @@ def measure(count: int, *, seed: int = 0) -> Figures:
 
     nodes.crashed.add(2)
     death = nodes.spread(2, lambda entry: entry.state is MemberState.DEAD)
-    return Figures(
+    return GossipResults(
         nodes=count,
         rate=rate + nodes.full_exchange(),
         slowest=max(times),

@@ -10,17 +10,17 @@ import pytest
 from microos._cluster.membership import directory
 from tests.scale import full_nodes, gossip
 from tests.scale.chart import parse, render
-from tests.scale.gossip import Figures
+from tests.scale.gossip import GossipResults
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "benchmarks" / "results" / "scale.txt"
-PICTURE = ROOT / "docs" / "images" / "scale.svg"
+CHART = ROOT / "docs" / "images" / "scale.svg"
 
 
-def assert_scales(found: list[Figures]) -> None:
+def assert_scales(found: list[GossipResults]) -> None:
     rates = [each.rate for each in found]
     assert max(rates) <= 1.2 * min(rates), "per-node traffic must not depend on cluster size"
     for each in found:
@@ -36,7 +36,7 @@ def test_saved_results_meet_the_bounds_and_match_the_chart() -> None:
 
     assert [each.nodes for each in found] == [100, 1000, 5000]
     assert_scales(found)
-    kept = PICTURE.read_text(encoding="utf-8")
+    kept = CHART.read_text(encoding="utf-8")
     assert kept == render(found), "run `make scale`"
 
 

@@ -46,7 +46,7 @@ class Canary:
     replacement: str
     scenario: str
     """Name of a function in `canary_scenarios` that takes a seed and returns an `Outcome`."""
-    dies: tuple[str, ...]
+    violates: tuple[str, ...]
     """Glob patterns for `Outcome.cause` (kind and invariant), one of which must match."""
     seeds: Sequence[int]
     """The seeds to try, in order, until one finds the bug."""
@@ -57,7 +57,7 @@ def first(known: int, tries: int) -> tuple[int, ...]:
     return (known, *(n for n in range(tries) if n != known))[:tries]
 
 
-KV_BREACH = (
+KV_VIOLATIONS = (
     "linearizability kv.linearizable",
     "safety kv.hidden",
     "safety kv.settled_early",
@@ -78,7 +78,7 @@ CANARIES = (
         text="self.commit == commit:\n            self._writes.promise(sender, response)",
         replacement="self.commit == commit:\n            self._out.send(sender, response)",
         scenario="swarm",
-        dies=("safety raft.durability",),
+        violates=("safety raft.durability",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -88,7 +88,7 @@ CANARIES = (
         text="        await self._file.write([batch], self._offset, sync=True)\n",
         replacement="        await self._file.write([batch], self._offset)\n",
         scenario="swarm",
-        dies=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
+        violates=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
         seeds=first(0, 20),
     ),
     Canary(
@@ -103,7 +103,7 @@ CANARIES = (
             "            await self._file.sync()\n"
         ),
         scenario="failing_fsync",
-        dies=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
+        violates=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
         seeds=first(2, 20),
     ),
     Canary(
@@ -116,7 +116,7 @@ CANARIES = (
         ),
         replacement="",
         scenario="bit_rot",
-        dies=("safety storage.rot",),
+        violates=("safety storage.rot",),
         seeds=first(0, 4),
     ),
     Canary(
@@ -129,7 +129,7 @@ CANARIES = (
             "encode(HardState(hard_state.term, NodeId(''), hard_state.commit)))"
         ),
         scenario="swarm",
-        dies=("safety raft.vote_changed", "safety raft.voted_twice"),
+        violates=("safety raft.vote_changed", "safety raft.voted_twice"),
         seeds=first(1, 20),
     ),
     Canary(
@@ -139,7 +139,7 @@ CANARIES = (
         text="(is_free or is_ahead) and log.is_up_to_date(request.last_index, request.last_term)",
         replacement="(is_free or is_ahead)",
         scenario="swarm",
-        dies=("safety raft.leader_completeness",),
+        violates=("safety raft.leader_completeness",),
         seeds=first(5, 30),
     ),
     Canary(
@@ -149,7 +149,7 @@ CANARIES = (
         text="if log.term(append.previous_index) == append.previous_term:",
         replacement="if append.previous_index <= log.last_index:",
         scenario="diverging_logs",
-        dies=("safety raft.log_matching",),
+        violates=("safety raft.log_matching",),
         seeds=first(4, 20),
     ),
     Canary(
@@ -159,7 +159,7 @@ CANARIES = (
         text="return index if self._log.term(index) == self._term else None",
         replacement="return index",
         scenario="figure_8",
-        dies=("safety raft.leader_completeness", "safety raft.state_machine_safety"),
+        violates=("safety raft.leader_completeness", "safety raft.state_machine_safety"),
         seeds=first(0, 20),
     ),
     Canary(
@@ -171,7 +171,7 @@ CANARIES = (
             "        configuration, *_ = self.log.configurations(self._apply_queue.applied)\n"
         ),
         scenario="departing_leaders",
-        dies=("liveness leader",),
+        violates=("liveness leader",),
         seeds=first(1, 10),
     ),
     Canary(
@@ -181,7 +181,7 @@ CANARIES = (
         text="reached = joint_quorum_index(configuration, self._echoed)",
         replacement="reached = self.round",
         scenario="paused_leader",
-        dies=("linearizability real_time",),
+        violates=("linearizability real_time",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -191,7 +191,7 @@ CANARIES = (
         text="return self._sessions.cache_result(command, self._perform(command, stamp, events))",
         replacement="return self._perform(command, stamp, events)",
         scenario="diverging_logs",
-        dies=("safety exactly_once",),
+        violates=("safety exactly_once",),
         seeds=first(0, 20),
     ),
     Canary(
@@ -201,7 +201,7 @@ CANARIES = (
         text="max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="pack_position(stamp.epoch, stamp.term)",
         scenario="swarm",
-        dies=("safety sync.token",),
+        violates=("safety sync.token",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -211,7 +211,7 @@ CANARIES = (
         text="max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="pack_position(stamp.epoch, stamp.index)",
         scenario="swarm",
-        dies=("safety sync.token",),
+        violates=("safety sync.token",),
         seeds=first(21, 40),
     ),
     Canary(
@@ -221,7 +221,7 @@ CANARIES = (
         text="            if self._is_submitted:\n",
         replacement="            if False:\n",
         scenario="nodes",
-        dies=("liveness sync.abandoned",),
+        violates=("liveness sync.abandoned",),
         seeds=first(6, 40),
     ),
     Canary(
@@ -231,7 +231,7 @@ CANARIES = (
         text="return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN",
         replacement="return sent + ttl * 2.0",
         scenario="isolated_lock_owners",
-        dies=("safety sync.lost_after_grant",),
+        violates=("safety sync.lost_after_grant",),
         seeds=first(9, 20),
     ),
     Canary(
@@ -241,7 +241,7 @@ CANARIES = (
         text="                self._send_keep_alive(forwarder, ids)",
         replacement="                pass",
         scenario="broken_link",
-        dies=("liveness link.lease",),
+        violates=("liveness link.lease",),
         seeds=first(0, 6),
     ),
     Canary(
@@ -251,7 +251,7 @@ CANARIES = (
         text="FORWARDERS = 2",
         replacement="FORWARDERS = 0",
         scenario="broken_link",
-        dies=("liveness link.incr",),
+        violates=("liveness link.incr",),
         seeds=first(0, 6),
     ),
     Canary(
@@ -261,7 +261,7 @@ CANARIES = (
         text="        if not await self._confirm(term):\n            return\n        known =",
         replacement="        known =",
         scenario="deposed_leader",
-        dies=("safety sync.lost_after_grant",),
+        violates=("safety sync.lost_after_grant",),
         seeds=first(11, 30),
     ),
     Canary(
@@ -274,7 +274,7 @@ CANARIES = (
             "            self.inbox.deliver(BatchPersisted(batch.token))"
         ),
         scenario="repeated_crashes",
-        dies=("safety storage.entry_lost", "safety storage.vote_lost"),
+        violates=("safety storage.entry_lost", "safety storage.vote_lost"),
         seeds=first(1, 10),
     ),
     Canary(
@@ -284,7 +284,7 @@ CANARIES = (
         text="now >= self._advanced_at + self._settings.stall_timeout",
         replacement="now >= self._began + 15.0",
         scenario="rollout",
-        dies=("safety rollout.handover",),
+        violates=("safety rollout.handover",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -294,7 +294,7 @@ CANARIES = (
         text="if not all(map(anti_entropy.is_beyond_repair, unsynced)):",
         replacement="if False:",
         scenario="rollout",
-        dies=("safety rollout.ready",),
+        violates=("safety rollout.ready",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -304,7 +304,7 @@ CANARIES = (
         text="return closed.file in self._files or self._machine.is_unsaved(closed.file)",
         replacement="return True",
         scenario="event_rollout",
-        dies=("safety event.missing",),
+        violates=("safety event.missing",),
         seeds=first(4, 10),
     ),
     Canary(
@@ -314,7 +314,7 @@ CANARIES = (
         text="if is_awaited or have < quorum_size(len(replica_set)):",
         replacement="if False:",
         scenario="ring_churn",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(0, 10),
     ),
     Canary(
@@ -324,7 +324,7 @@ CANARIES = (
         text="needed = min(sources_needed(len(current)), len(live))",
         replacement="needed = 1",
         scenario="bridged",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(3, 30),
     ),
     Canary(
@@ -334,7 +334,7 @@ CANARIES = (
         text="elif code & ReplicaCode.NEWER_SLOT:",
         replacement="elif code & 1024:",
         scenario="ring_churn",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(1, 30),
     ),
     Canary(
@@ -344,7 +344,7 @@ CANARIES = (
         text="        if not behind:",
         replacement="        if True:",
         scenario="ring_churn",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(0, 30),
     ),
     Canary(
@@ -354,7 +354,7 @@ CANARIES = (
         text="        if needed:\n",
         replacement="        if False:\n",
         scenario="ring_churn",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(0, 30),
     ),
     Canary(
@@ -370,7 +370,7 @@ CANARIES = (
             "                    continue\n"
         ),
         scenario="raced",
-        dies=("linearizability kv.linearizable", "safety kv.no_effect"),
+        violates=("linearizability kv.linearizable", "safety kv.no_effect"),
         seeds=first(2, 10),
     ),
     Canary(
@@ -384,7 +384,7 @@ CANARIES = (
         ),
         replacement="        stored",
         scenario="contended",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(0, 30),
     ),
     Canary(
@@ -394,7 +394,7 @@ CANARIES = (
         text="            and read._accepting is None\n",
         replacement="",
         scenario="contended",
-        dies=("safety kv.provenance", "safety kv.no_effect", *KV_BREACH),
+        violates=("safety kv.provenance", "safety kv.no_effect", *KV_VIOLATIONS),
         seeds=first(0, 30),
     ),
     Canary(
@@ -404,7 +404,7 @@ CANARIES = (
         text="else entry[:VERSION_SIZE] + entry[HEADER_SIZE:]",
         replacement="else ballot + entry[HEADER_SIZE:]",
         scenario="ring_churn",
-        dies=("safety kv.version", "safety kv.provenance"),
+        violates=("safety kv.version", "safety kv.provenance"),
         seeds=first(0, 30),
     ),
     Canary(
@@ -414,7 +414,7 @@ CANARIES = (
         text="            if head == head_of(entry):",
         replacement="            if head:",
         scenario="ring_churn",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(0, 30),
     ),
     Canary(
@@ -424,7 +424,7 @@ CANARIES = (
         text="                write.needed -= 1\n",
         replacement="                write.needed = 0\n",
         scenario="ring_churn",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(0, 30),
     ),
     Canary(
@@ -434,7 +434,7 @@ CANARIES = (
         text="        up = self._start_votes(replica_sets)\n",
         replacement="        up = self._start_votes(replica_sets[:1])\n",
         scenario="stale_owners",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(2, 30),
     ),
     Canary(
@@ -450,7 +450,7 @@ CANARIES = (
             "        entries[name] = entry\n"
         ),
         scenario="ring_churn",
-        dies=("safety assertion", *KV_BREACH),
+        violates=("safety assertion", *KV_VIOLATIONS),
         seeds=first(0, 10),
     ),
     Canary(
@@ -460,7 +460,7 @@ CANARIES = (
         text="if request.boot != self.me.boot:",
         replacement="if False:",
         scenario="ring_churn",
-        dies=("safety kv.boot", *KV_BREACH),
+        violates=("safety kv.boot", *KV_VIOLATIONS),
         seeds=first(9, 30),
     ),
     Canary(
@@ -470,7 +470,7 @@ CANARIES = (
         text="self._failed |= not isinstance(response, ReplicaResponse) or response.code != 0",
         replacement="self._failed |= False",
         scenario="purged",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(3, 30),
     ),
     Canary(
@@ -480,7 +480,7 @@ CANARIES = (
         text="return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)",
         replacement="return False",
         scenario="delayed_writes",
-        dies=KV_BREACH,
+        violates=KV_VIOLATIONS,
         seeds=first(8, 30),
     ),
     Canary(
@@ -490,7 +490,7 @@ CANARIES = (
         text="if in_sync.get(owner, 0) < self.number:",
         replacement="if owner not in in_sync:",
         scenario="ring_churn",
-        dies=("safety kv.all_clear",),
+        violates=("safety kv.all_clear",),
         seeds=first(9, 10),
     ),
     Canary(
@@ -500,7 +500,7 @@ CANARIES = (
         text="        id = next(self._ids)\n",
         replacement=("        id = 1\n        while id in self._pending:\n            id += 1\n"),
         scenario="short_timeouts",
-        dies=("safety rpc.response", "safety rpc.protocol"),
+        violates=("safety rpc.response", "safety rpc.protocol"),
         seeds=first(0, 10),
     ),
     Canary(
@@ -513,7 +513,7 @@ CANARIES = (
         ),
         replacement="        if False:\n            self._state.raise_incarnation(",
         scenario="paused_nodes",
-        dies=("liveness members",),
+        violates=("liveness members",),
         seeds=first(0, 20),
     ),
     Canary(
@@ -523,7 +523,7 @@ CANARIES = (
         text='self._state.timers.set(("forget", entry.node_id), entry.since + ttl)',
         replacement='self._state.timers.set(("forget", entry.node_id), now)',
         scenario="nodes",
-        dies=("safety gossip.forgotten",),
+        violates=("safety gossip.forgotten",),
         seeds=first(0, 30),
     ),
     Canary(
@@ -533,7 +533,7 @@ CANARIES = (
         text="self._rotation = nodes\n",
         replacement="self._rotation = [*{*nodes}]\n",
         scenario="nodes",
-        dies=("determinism trace",),
+        violates=("determinism trace",),
         seeds=first(0, 6),
     ),
     Canary(
@@ -543,7 +543,7 @@ CANARIES = (
         text="            await results.wait_arrived()\n",
         replacement="            pass\n",
         scenario="streams",
-        dies=("safety stream.complete", "safety stream.order"),
+        violates=("safety stream.complete", "safety stream.order"),
         seeds=first(0, 6),
     ),
     Canary(
@@ -553,7 +553,7 @@ CANARIES = (
         text="elif isinstance(outcome, UnavailableError):\n            failed = batch",
         replacement="elif outcome:\n            failed = batch",
         scenario="streams",
-        dies=("safety message.once",),
+        violates=("safety message.once",),
         seeds=first(3, 12),
     ),
     Canary(
@@ -567,7 +567,7 @@ CANARIES = (
             "            attempts = event.attempts\n"
         ),
         scenario="events",
-        dies=("safety event.reported",),
+        violates=("safety event.reported",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -577,7 +577,7 @@ CANARIES = (
         text="else run())\n                        await activity.wait_ended()\n",
         replacement="else run())\n",
         scenario="deployed",
-        dies=("safety sync.leader_task",),
+        violates=("safety sync.leader_task",),
         seeds=first(8, 10),
     ),
     Canary(
@@ -587,7 +587,7 @@ CANARIES = (
         text="return [session for session in own if not session.has_leases]",
         replacement="return own",
         scenario="hung",
-        dies=("liveness sync.hung",),
+        violates=("liveness sync.hung",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -597,7 +597,7 @@ CANARIES = (
         text="        if partition.owner is None:\n            partition.owner = consumer",
         replacement="        if True:\n            partition.owner = consumer",
         scenario="events",
-        dies=("safety event.overlap", "safety event.order"),
+        violates=("safety event.overlap", "safety event.order"),
         seeds=first(2, 20),
     ),
     Canary(
@@ -616,7 +616,7 @@ CANARIES = (
             "        )\n"
         ),
         scenario="short_retention",
-        dies=("safety digest",),
+        violates=("safety digest",),
         seeds=first(0, 5),
     ),
     Canary(
@@ -626,7 +626,7 @@ CANARIES = (
         text="known = self._ids.find(event.topic, event.id) if event.id else None",
         replacement="known = None",
         scenario="events",
-        dies=("safety event.once",),
+        violates=("safety event.once",),
         seeds=first(0, 20),
     ),
     Canary(
@@ -646,7 +646,7 @@ CANARIES = (
             "            await self._save_files()\n"
         ),
         scenario="stored_events",
-        dies=("safety event.missing", "safety event.reported"),
+        violates=("safety event.missing", "safety event.reported"),
         seeds=first(6, 20),
     ),
     Canary(
@@ -656,7 +656,7 @@ CANARIES = (
         text="        if command.refresh != login.refresh and not is_retry:\n",
         replacement="        if False:\n",
         scenario="logins",
-        dies=("safety auth.refreshed_again",),
+        violates=("safety auth.refreshed_again",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -666,7 +666,7 @@ CANARIES = (
         text="        self._known.clear()\n",
         replacement="",
         scenario="logins",
-        dies=("safety auth.revoked",),
+        violates=("safety auth.revoked",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -676,7 +676,7 @@ CANARIES = (
         text="            tuple(self.revoked.items()),\n",
         replacement="            (),\n",
         scenario="logins",
-        dies=("safety auth.revoked",),
+        violates=("safety auth.revoked",),
         seeds=first(0, 20),
     ),
     Canary(
@@ -686,7 +686,7 @@ CANARIES = (
         text="            if len(lock.owners) >= limit:\n",
         replacement="            if len(lock.owners) > limit:\n",
         scenario="shared_locks",
-        dies=("safety sync.lost_after_grant",),
+        violates=("safety sync.lost_after_grant",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -696,7 +696,7 @@ CANARIES = (
         text="    return min((owner.limit for owner in lock.owners.values()), default=",
         replacement="    return max((owner.limit for owner in lock.owners.values()), default=",
         scenario="shared_locks",
-        dies=("safety sync.lost_after_grant",),
+        violates=("safety sync.lost_after_grant",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -708,7 +708,7 @@ CANARIES = (
             "            claimant, waiter = max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
         ),
         scenario="shared_locks",
-        dies=("safety sync.fifo",),
+        violates=("safety sync.fifo",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -718,7 +718,7 @@ CANARIES = (
         text="if name <= min(ends)",
         replacement="if name <= max(ends)",
         scenario="scanned",
-        dies=("safety kv.scan",),
+        violates=("safety kv.scan",),
         seeds=(0,),
     ),
     Canary(
@@ -728,7 +728,7 @@ CANARIES = (
         text="partial(update.context.run, update.change, after)",
         replacement="partial(update.context.run, update.change, before)",
         scenario="counted",
-        dies=("safety kv.counter",),
+        violates=("safety kv.counter",),
         seeds=(0,),
     ),
     Canary(
@@ -738,7 +738,7 @@ CANARIES = (
         text="self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))",
         replacement="self.forget(oldest_slot, oldest)",
         scenario="evicted",
-        dies=("safety kv.evicted",),
+        violates=("safety kv.evicted",),
         seeds=(0,),
     ),
     Canary(
@@ -748,7 +748,7 @@ CANARIES = (
         text="if len(revisions) >= limits.HISTORY_VERSIONS:",
         replacement="if len(revisions) >= 1:",
         scenario="features",
-        dies=("safety config.history",),
+        violates=("safety config.history",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -758,7 +758,7 @@ CANARIES = (
         text="return {node: end for node, end in ends.items() if now < end}",
         replacement="return {}",
         scenario="mass_failure",
-        dies=("safety discovery.guard",),
+        violates=("safety discovery.guard",),
         seeds=(0,),
     ),
     Canary(
@@ -768,7 +768,7 @@ CANARIES = (
         text="self._stop_watching = lease._session.on_lost(self._scope.cancel)",
         replacement="self._stop_watching = do_nothing",
         scenario="features",
-        dies=("safety sync.leader_task",),
+        violates=("safety sync.leader_task",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -778,7 +778,7 @@ CANARIES = (
         text="        interval = count / limit.rate\n",
         replacement="        interval = 1 / limit.rate\n",
         scenario="features",
-        dies=("safety service.rate",),
+        violates=("safety service.rate",),
         seeds=first(2, 10),
     ),
     Canary(
@@ -788,7 +788,7 @@ CANARIES = (
         text="token, if_version=replaced, ttl=",
         replacement="token, ttl=",
         scenario="features",
-        dies=("safety kv.cache",),
+        violates=("safety kv.cache",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -798,7 +798,7 @@ CANARIES = (
         text="        key.waiters += 1\n",
         replacement="        key.waiters += 1\n        key.heads.clear()\n",
         scenario="features",
-        dies=("liveness kv.watch",),
+        violates=("liveness kv.watch",),
         seeds=first(10, 40),
     ),
     Canary(
@@ -809,7 +809,7 @@ CANARIES = (
         replacement="        documents = self._resolver.documents_of(path, namespace)\n"
         "        data",
         scenario="features",
-        dies=("safety config.layers", "safety exactly_once"),
+        violates=("safety config.layers", "safety exactly_once"),
         seeds=first(0, 10),
     ),
     Canary(
@@ -819,7 +819,7 @@ CANARIES = (
         text="        if before.version:\n            self._add",
         replacement="        if before.document:\n            self._add",
         scenario="features",
-        dies=("safety config.history",),
+        violates=("safety config.history",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -829,7 +829,7 @@ CANARIES = (
         text="        elif old[node] != i:\n",
         replacement="        elif old[node].state != i.state:\n",
         scenario="features",
-        dies=("safety discovery.changes",),
+        violates=("safety discovery.changes",),
         seeds=first(0, 10),
     ),
     Canary(
@@ -839,7 +839,7 @@ CANARIES = (
         text="if n >= REPORTERS_MIN",
         replacement="if n >= 1",
         scenario="reported",
-        dies=("safety router.reports",),
+        violates=("safety router.reports",),
         seeds=(0,),
     ),
     Canary(
@@ -849,7 +849,7 @@ CANARIES = (
         text="        await self._kernel.log.member_barrier(deadline)\n",
         replacement="",
         scenario="features",
-        dies=("safety durable.linearizable",),
+        violates=("safety durable.linearizable",),
         seeds=first(0, 10),
     ),
 )
@@ -912,7 +912,7 @@ def run_seeds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) 
     for number in numbers:
         outcome = getattr(scenarios, canary.scenario)(number)
         cause, detail = outcome.cause, outcome.detail
-        if not cause and "determinism trace" in canary.dies and "--once" not in arguments:
+        if not cause and "determinism trace" in canary.violates and "--once" not in arguments:
             other = in_fresh_process(canary, *arguments, "--once", "--seed", str(number), salt=7)
             if other["trace"] != outcome.trace:
                 cause, detail = "determinism trace", f"{outcome.trace} and {other['trace']}"

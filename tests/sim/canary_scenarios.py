@@ -35,7 +35,14 @@ from tests.sim.host import node_id
 from tests.sim.layer import Layer
 from tests.sim.nodes import NodesSimulation
 from tests.sim.streams import StreamsSimulation
-from tests.sim.swarm import FOLLOWED, LEADER, Config, Events, Fault, Store
+from tests.sim.swarm import (
+    FOLLOWED,
+    LEADER,
+    Config,
+    EventWorkloadConfig,
+    Fault,
+    StoreWorkloadConfig,
+)
 from tests.sim.workloads.store_history import place_of
 from tests.storage.history import IDENTITY, ME, SEGMENT, entry, persist
 
@@ -102,7 +109,9 @@ def event_rollout(number: int) -> Outcome:
     """Replace four members that publish events, with a store that transfers quickly."""
     config, _ = draw(number, 4, 16, "node")
     config.client_nodes = 0
-    config.events = Events(keys=4, think_ns=SECOND, attempts=2, keep_seconds=48, keep_bytes=1 << 30)
+    config.events = EventWorkloadConfig(
+        keys=4, think_ns=SECOND, attempts=2, keep_seconds=48, keep_bytes=1 << 30
+    )
     return _nodes(swarms.with_rollout(config, 1), [Fault(SECOND, "rollout", {"number": number})])
 
 
@@ -110,7 +119,11 @@ def shared_locks(number: int) -> Outcome:
     """Have users contend for one lock in exclusive, shared and semaphore mode."""
     config, _ = draw(number, 3, 16, "node")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.5), clients=4, locks=1, think_ns=200 * MILLISECOND, ttl=2.0
+        _without_random_faults(config, timeout=0.5),
+        clients=4,
+        locks=1,
+        think_ns=200 * MILLISECOND,
+        ttl=2.0,
     )
     config.shares_locks = True
     return _nodes(config, [])
@@ -127,7 +140,7 @@ def broken_link(number: int) -> Outcome:
     """Break the link from a client to the leader or to the member it follows."""
     config, _ = draw(number, 4, 21, "node")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.5),
+        _without_random_faults(config, timeout=0.5),
         raft=RaftSettings(),
         gossip=GossipSettings(),
         store=None,
@@ -200,7 +213,10 @@ def repeated_crashes(number: int) -> Outcome:
     """Repeatedly crash nodes that have slow disks and are under load."""
     config, _ = draw(number, 3, 16, "node")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.5), sync_ns=30 * MILLISECOND, clients=4, think_ns=20 * MILLISECOND
+        _without_random_faults(config, timeout=0.5),
+        sync_ns=30 * MILLISECOND,
+        clients=4,
+        think_ns=20 * MILLISECOND,
     )
     chance = random.Random(f"restless/{number}")
     plan: list[Fault] = []
@@ -217,7 +233,7 @@ def isolated_lock_owners(number: int) -> Outcome:
     timeout = 0.5
     config, _ = draw(number, 3, 18, "node")
     config = msgspec.structs.replace(
-        _calm(config, timeout=timeout),
+        _without_random_faults(config, timeout=timeout),
         ppm=[45_000, -45_000, 0],
         clients=2,
         locks=1,
@@ -235,7 +251,7 @@ def isolated_lock_owners(number: int) -> Outcome:
     return _nodes(config, plan)
 
 
-def _calm(config: Config, *, timeout: float) -> Config:
+def _without_random_faults(config: Config, *, timeout: float) -> Config:
     """Disable random faults, leaving only those in the plan."""
     raft = RaftSettings(
         election_timeout_max=timeout,
@@ -350,7 +366,7 @@ def figure_8(number: int) -> Outcome:
     """Reproduce figure 8 of the Raft paper."""
     config, _ = draw(number, 3, 30, "cores")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.5),
+        _without_random_faults(config, timeout=0.5),
         fault_profile=FaultProfile(latency_min_ns=5 * MILLISECOND, rare=False, bias=False),
         clients=4,
         think_ns=20 * MILLISECOND,
@@ -364,7 +380,7 @@ def figure_8(number: int) -> Outcome:
     return _outcome(number, sim)
 
 
-class _Usurped(NodesSimulation):
+class _DeposedLeader(NodesSimulation):
     """Transfers leadership away from a lock owner and isolates it before it finds out."""
 
     def direct(self) -> None:
@@ -389,9 +405,13 @@ def deposed_leader(number: int) -> Outcome:
     timeout = 0.5
     config, _ = draw(number, 3, 24, "node")
     config = msgspec.structs.replace(
-        _calm(config, timeout=timeout), clients=3, locks=1, ttl=2 * timeout, think_ns=2 * SECOND
+        _without_random_faults(config, timeout=timeout),
+        clients=3,
+        locks=1,
+        ttl=2 * timeout,
+        think_ns=2 * SECOND,
     )
-    sim = _Usurped(config, [])
+    sim = _DeposedLeader(config, [])
     sim.sim.at(3 * SECOND, sim.direct)
     sim.run()
     return _outcome(number, sim)
@@ -401,7 +421,11 @@ def paused_leader(number: int) -> Outcome:
     """Isolate and pause each leader, and resume it after a new one is elected."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.2), clients=2, keys=1, think_ns=20 * MILLISECOND, ttl=4.0
+        _without_random_faults(config, timeout=0.2),
+        clients=2,
+        keys=1,
+        think_ns=20 * MILLISECOND,
+        ttl=4.0,
     )
     chance = random.Random(f"slumber/{number}")
     plan: list[Fault] = []
@@ -419,7 +443,7 @@ def departing_leaders(number: int) -> Outcome:
     """Remove successive leaders on a lossy network until only one member remains."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.2),
+        _without_random_faults(config, timeout=0.2),
         fault_profile=FaultProfile(loss_ppm=300_000, rare=False, bias=False),
         clients=2,
         keys=1,
@@ -433,7 +457,11 @@ def failing_fsync(number: int) -> Outcome:
     """Make fsync fail occasionally. Each failure must terminate the member, which restarts."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
-        _calm(config, timeout=0.2), clients=2, keys=1, think_ns=20 * MILLISECOND, ttl=4.0
+        _without_random_faults(config, timeout=0.2),
+        clients=2,
+        keys=1,
+        think_ns=20 * MILLISECOND,
+        ttl=4.0,
     )
     chance = random.Random(f"worn/{number}")
     plan: list[Fault] = []
@@ -449,10 +477,10 @@ def failing_fsync(number: int) -> Outcome:
 
 def bit_rot(number: int) -> Outcome:
     """Open a multi-segment log in which one bit has been flipped."""
-    return trio.run(_rotten, number)
+    return trio.run(_bit_rot, number)
 
 
-async def _rotten(number: int) -> Outcome:
+async def _bit_rot(number: int) -> Outcome:
     chance = random.Random(f"rotten/{number}")
     memory_disk = MemoryDisk()
     disk = memory_disk.attach()
@@ -486,12 +514,12 @@ def ring_churn(number: int) -> Outcome:
     lost.
     """
     chance = random.Random(f"moving/{number}")
-    return _cores(*_moving(number, chance))
+    return _cores(*_ring_churn(number, chance))
 
 
-def _moving(number: int, chance: random.Random) -> tuple[Config, list[Fault]]:
+def _ring_churn(number: int, chance: random.Random) -> tuple[Config, list[Fault]]:
     config, _ = draw(number, 5, 20, "cores")
-    config = _calm(config, timeout=0.2)
+    config = _without_random_faults(config, timeout=0.2)
     config = msgspec.structs.replace(
         config,
         fault_profile=FaultProfile(
@@ -501,7 +529,7 @@ def _moving(number: int, chance: random.Random) -> tuple[Config, list[Fault]]:
         think_ns=SECOND,
         ttl=4.0,
         members=0,
-        store=Store(
+        store=StoreWorkloadConfig(
             keys=1,
             clients=2,
             think_ns=20 * MILLISECOND,
@@ -537,7 +565,7 @@ def contended(number: int) -> Outcome:
     coordinators.
     """
     chance = random.Random(f"contended/{number}")
-    config, plan = _moving(number, chance)
+    config, plan = _ring_churn(number, chance)
     assert config.store is not None
     config.store.clients, config.store.think_ns = 3, 10 * MILLISECOND
     config.store.wrong_ppm = 200_000
@@ -547,7 +575,7 @@ def contended(number: int) -> Outcome:
 def purged(number: int) -> Outcome:
     """Isolate a replica owner, undetected, while the other owners delete its keys."""
     chance = random.Random(f"purged/{number}")
-    config = _forgetful(number, chance)
+    config = _with_early_purge(number, chance)
     plan: list[Fault] = []
     at = 2 * SECOND
     while at < config.tail_ns:
@@ -556,7 +584,7 @@ def purged(number: int) -> Outcome:
     return _cores(config, plan)
 
 
-class _Belated(CoresSimulation):
+class _DelayedWrites(CoresSimulation):
     """Stalls one link after another in one direction, for seconds at a time."""
 
     def direct(self) -> None:
@@ -569,19 +597,19 @@ class _Belated(CoresSimulation):
 
 def delayed_writes(number: int) -> Outcome:
     """Delay writes until after the tombstone for their key has been purged."""
-    config = _forgetful(number, random.Random(f"belated/{number}"))
+    config = _with_early_purge(number, random.Random(f"belated/{number}"))
     assert config.store is not None
     # Use many keys, because a late write is harmful only if the key wasn't rewritten since.
     config.store.keys, config.store.think_ns = 80, 15 * MILLISECOND
-    sim = _Belated(config, [])
+    sim = _DelayedWrites(config, [])
     sim.sim.at(2 * SECOND, sim.direct)
     sim.run()
     return _outcome(number, sim)
 
 
-def _forgetful(number: int, chance: random.Random) -> Config:
+def _with_early_purge(number: int, chance: random.Random) -> Config:
     """Return a configuration that purges tombstones early and never detects a dead node."""
-    config, _ = _moving(number, chance)
+    config, _ = _ring_churn(number, chance)
     assert config.store is not None
     store = config.store
     store.dead_after_ns, store.wrong_ppm = 20 * SECOND, 0
@@ -621,7 +649,7 @@ class _Staged(CoresSimulation):
         member.soon()
 
 
-class _Emptied(_Staged):
+class _StaleOwners(_Staged):
     """Removes two owners of a key, and isolates them the moment the slot settles.
 
     current  a b c ── joint, known to all ──▶ settled ─┬─ c d e: get new writes
@@ -735,7 +763,7 @@ def _numbers(row: ReplicaSet) -> list[int]:
 
 
 def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outcome:
-    config, _ = _moving(number, chance)
+    config, _ = _ring_churn(number, chance)
     assert config.store is not None
     config.store.wrong_ppm = 0
     config.store.kv = replace(config.store.kv, compare_interval=60.0)
@@ -748,7 +776,7 @@ def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outc
 
 def stale_owners(number: int) -> Outcome:
     """Keep former owners unaware that their slot has moved."""
-    return _staged(number, _Emptied, random.Random(f"emptied/{number}"))
+    return _staged(number, _StaleOwners, random.Random(f"emptied/{number}"))
 
 
 def bridged(number: int) -> Outcome:
@@ -758,7 +786,7 @@ def bridged(number: int) -> Outcome:
 
 def short_timeouts(number: int) -> Outcome:
     """Make frequent calls, many of which time out before the response arrives."""
-    config, plan = _moving(number, random.Random(f"hasty/{number}"))
+    config, plan = _ring_churn(number, random.Random(f"hasty/{number}"))
     assert config.store is not None
     config.store.clients, config.store.call_ns = 1, 20 * MILLISECOND
     return _cores(config, plan)
@@ -767,7 +795,7 @@ def short_timeouts(number: int) -> Outcome:
 def paused_nodes(number: int) -> Outcome:
     """Pause each node for long enough to be declared dead."""
     config, _ = draw(number, 3, 20, "node")
-    config = _calm(config, timeout=0.5)
+    config = _without_random_faults(config, timeout=0.5)
     gossip = GossipSettings(probe_interval=0.2, probe_timeout_max=0.1, gossip_interval=0.04)
     plan = [
         Fault((4 + 2 * node) * SECOND, "pause", {"node": node, "for_ns": 3 * SECOND // 2})
@@ -778,17 +806,17 @@ def paused_nodes(number: int) -> Outcome:
 
 def raced(number: int) -> Outcome:
     """Have many clients read and write one key under highly variable latency."""
-    config, _ = _moving(number, random.Random(f"raced/{number}"))
+    config, _ = _ring_churn(number, random.Random(f"raced/{number}"))
     assert config.store is not None
     config.store.clients, config.store.think_ns, config.store.wrong_ppm = 5, 10 * MILLISECOND, 0
     config.fault_profile.latency_mean_ns = 20 * MILLISECOND
     return _cores(config, [])
 
 
-def _eventful(config: Config, *, keep_seconds: int = 3600) -> Config:
+def _with_events(config: Config, *, keep_seconds: int = 3600) -> Config:
     """Enable a busy event workload and disable the KV store."""
     config.store = None
-    config.events = Events(
+    config.events = EventWorkloadConfig(
         keys=4,
         think_ns=200 * MILLISECOND,
         attempts=3,
@@ -801,13 +829,13 @@ def _eventful(config: Config, *, keep_seconds: int = 3600) -> Config:
 def events(number: int) -> Outcome:
     """Run a random `cores` simulation with a consumer group."""
     config, plan = draw(number, 3, 20, "cores")
-    return _cores(_eventful(config), plan)
+    return _cores(_with_events(config), plan)
 
 
 def short_retention(number: int) -> Outcome:
     """Run nodes with skewed clocks and an event retention of a few seconds."""
     config, _ = draw(number, 3, 16, "node")
-    config = _eventful(_calm(config, timeout=0.5), keep_seconds=4)
+    config = _with_events(_without_random_faults(config, timeout=0.5), keep_seconds=4)
     plan = [Fault(5 * SECOND, "wall", {"node": node, "jump_ns": node * SECOND}) for node in (1, 2)]
     return _nodes(config, plan)
 
@@ -815,7 +843,7 @@ def short_retention(number: int) -> Outcome:
 def stored_events(number: int) -> Outcome:
     """Repeatedly crash a single node that has a slow disk and snapshots often."""
     config, _ = draw(number, 1, 16, "node")
-    config = _eventful(_calm(config, timeout=0.2), keep_seconds=24)
+    config = _with_events(_without_random_faults(config, timeout=0.2), keep_seconds=24)
     config.sync_ns = 30 * MILLISECOND
     config.raft = replace(config.raft, snapshot_after_entries=4)
     chance = random.Random(f"stored_events/{number}")
@@ -830,7 +858,7 @@ def stored_events(number: int) -> Outcome:
 def logins(number: int) -> Outcome:
     """Log users in and out while nodes crash and restore from frequent snapshots."""
     config, _ = draw(number, 3, 16, "node")
-    config = _calm(config, timeout=0.5)
+    config = _without_random_faults(config, timeout=0.5)
     config.store, config.logins_ns = None, 100 * MILLISECOND
     config.raft = replace(config.raft, snapshot_after_entries=8)
     plan = [Fault((4 + n) * SECOND, "crash", {"node": n, "for_ns": SECOND // 2}) for n in range(3)]
@@ -843,7 +871,7 @@ def features(number: int) -> Outcome:
     One node crashes. The others, one of which then runs the leader task, are isolated in turn.
     """
     config, _ = draw(number, 3, 22, "node")
-    config = _calm(config, timeout=0.5)
+    config = _without_random_faults(config, timeout=0.5)
     config.has_features, config.ttl = True, 2.0
     plan = [
         Fault(3 * SECOND, "crash", {"node": 0, "for_ns": SECOND // 2}),
@@ -857,7 +885,7 @@ def features(number: int) -> Outcome:
 def deployed(number: int) -> Outcome:
     """Restart each node in turn while threads run slow leader tasks and event handlers."""
     config, _ = draw(number, 3, 22, "node")
-    config = _eventful(_calm(config, timeout=0.5))
+    config = _with_events(_without_random_faults(config, timeout=0.5))
     config.has_features, config.ttl = True, 2.0
     config.front_ends, config.slow_ns = ["threads"] * 3, SECOND
     return _nodes(config, [Fault((3 + 3 * n) * SECOND, "stop", {"node": n}) for n in range(3)])
@@ -866,7 +894,7 @@ def deployed(number: int) -> Outcome:
 def hung(number: int) -> Outcome:
     """Block the event loop of each node in turn, for longer than the TTL."""
     config, _ = draw(number, 3, 22, "node")
-    config = _eventful(_calm(config, timeout=0.5))
+    config = _with_events(_without_random_faults(config, timeout=0.5))
     config.has_features, config.ttl = True, 2.0
     config.front_ends = ["asyncio"] * 3
     plan = [
@@ -876,7 +904,7 @@ def hung(number: int) -> Outcome:
     return _nodes(config, plan)
 
 
-def _tested(number: int, invariant: str, test: Callable[[], None]) -> Outcome:
+def _run_test(number: int, invariant: str, test: Callable[[], None]) -> Outcome:
     """Run an ordinary test as a scenario."""
     try:
         test()
@@ -888,24 +916,24 @@ def _tested(number: int, invariant: str, test: Callable[[], None]) -> Outcome:
 def scanned(number: int) -> Outcome:
     """Scan a bucket from all nodes, also while another node joins."""
     test = test_kv_operations.test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins
-    return _tested(number, "kv.scan", test)
+    return _run_test(number, "kv.scan", test)
 
 
 def counted(number: int) -> Outcome:
     """Increment counters from all nodes concurrently."""
     test = test_kv_operations.test_counters_and_conditional_writes_are_linearizable
-    return _tested(number, "kv.counter", test)
+    return _run_test(number, "kv.counter", test)
 
 
 def evicted(number: int) -> Outcome:
     """Evict values that one of their replicas has missed."""
     test = test_kv_operations.test_an_evicted_value_is_not_replaced_by_an_older_one
-    return _tested(number, "kv.evicted", test)
+    return _run_test(number, "kv.evicted", test)
 
 
 def mass_failure(number: int) -> Outcome:
     """Make most of the members disappear simultaneously."""
-    return _tested(
+    return _run_test(
         number,
         "discovery.guard",
         lambda: test_self_preservation.test_dead_members_are_kept_if_most_vanish_together(
@@ -917,4 +945,4 @@ def mass_failure(number: int) -> Outcome:
 def reported(number: int) -> Outcome:
     """Cut one caller off from an instance that all others can reach."""
     test = test_routes.test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it
-    return _tested(number, "router.reports", test)
+    return _run_test(number, "router.reports", test)

@@ -10,7 +10,7 @@ from collections import deque
 
 from microos.testing._sim.simulation import Simulation
 
-KEPT = 200
+LINES_MAX = 200
 """Number of lines kept for a failure report."""
 
 
@@ -21,7 +21,7 @@ class Columns:
         self._sim = sim
         self.printed = False
         """Whether to print each line as it is added."""
-        self._lines: deque[tuple[int, int, str, int, str, object]] = deque(maxlen=KEPT)
+        self._lines: deque[tuple[int, int, str, int, str, object]] = deque(maxlen=LINES_MAX)
 
     def add(self, node: str, boot: int, source: str, what: object) -> None:
         """Add a line. `what` is formatted only when the line is printed or reported."""

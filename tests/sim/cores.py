@@ -45,7 +45,7 @@ from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.member import EPOCH, RAFT, HeapConsensus, Member
 from tests.sim.rings import Rings, SharingMachine
 from tests.sim.store_driver import HeapProposer, HeapStoreDriver
-from tests.sim.swarm import Config, Fault, Store
+from tests.sim.swarm import Config, Fault, StoreWorkloadConfig
 from tests.sim.workloads.cores_config import AGENT, Agent
 from tests.sim.workloads.cores_event import EventUsers
 from tests.sim.workloads.cores_store import StoreWorkload
@@ -331,8 +331,8 @@ class CoresSimulation(Layer):
     def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         super().note(machine, source, what)
         if source == "gossip":
-            self._gossip.noted(machine.name, what)
-            self._membership.noted(machine.name, machine.boot, what)
+            self._gossip.on_diagnostic(machine.name, what)
+            self._membership.on_diagnostic(machine.name, machine.boot, what)
 
     def restart(self, number: int) -> None:
         """Restart a process that has exited on its own, as a supervisor would."""
@@ -379,7 +379,12 @@ class CoresSimulation(Layer):
             self._start_store(host, member, agent, machine, self.config.store)
 
     def _start_store(
-        self, host: Host, member: Member, agent: Agent, machine: SharingMachine, store: Store
+        self,
+        host: Host,
+        member: Member,
+        agent: Agent,
+        machine: SharingMachine,
+        store: StoreWorkloadConfig,
     ) -> None:
         number = host.number
         assert self.kv is not None

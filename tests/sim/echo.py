@@ -84,14 +84,14 @@ class EchoSimulation:
         udp = await process.network.udp(Address("", 7000))
         listener = await process.network.listen(Address("", 7000))
 
-        async def answer_datagrams() -> None:
+        async def serve_datagrams() -> None:
             while True:
                 for data, sender in await udp.receive():
                     self.seen["datagram"] += 1
                     if data.startswith(b"ping"):
                         udp.send(b"pong" + data[4:], sender)
 
-        async def answer_streams() -> None:
+        async def serve_streams() -> None:
             async with trio.open_nursery() as streams:
                 while True:
                     streams.start_soon(self._echo, await listener.accept())
@@ -107,8 +107,8 @@ class EchoSimulation:
                         await self._ask_once(process, other, number)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(answer_datagrams)
-            nursery.start_soon(answer_streams)
+            nursery.start_soon(serve_datagrams)
+            nursery.start_soon(serve_streams)
             nursery.start_soon(ask)
 
     async def _ask_once(self, process: SimulatedProcess, other: Address, number: int) -> None:

@@ -13,13 +13,13 @@ from microos._base.types import BootId, Incarnation
 from microos.ring.planner import RingMemberView
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.host import Host
-from tests.sim.swarm import Store
+from tests.sim.swarm import StoreWorkloadConfig
 
 CHECK_EVERY = SECOND // 4
 PPM = 1_000_000
 
 
-class _Belief:
+class _PeerView:
     __slots__ = ("boot", "in_sync_epoch", "reached_ns", "since", "state")
 
     def __init__(self) -> None:
@@ -38,27 +38,29 @@ class FakeMembership:
         tail_ns: Start of the quiet tail, after which there are no false positives.
     """
 
-    def __init__(self, sim: Simulation, hosts: Sequence[Host], store: Store, tail_ns: int) -> None:
+    def __init__(
+        self, sim: Simulation, hosts: Sequence[Host], store: StoreWorkloadConfig, tail_ns: int
+    ) -> None:
         self._sim = sim
         self._hosts = hosts
         self._dead_after = store.dead_after_ns
         self._wrong = store.wrong_ppm
         self._tail = tail_ns
         self._chance = sim.random("membership")
-        self._beliefs: dict[tuple[int, int], _Belief] = {}
-        self._whole: dict[BootId, int] = {}
+        self._beliefs: dict[tuple[int, int], _PeerView] = {}
+        self._in_sync_epochs: dict[BootId, int] = {}
         """The latest ring epoch for which each process reported its replicas in sync."""
         sim.after(CHECK_EVERY, self._check_all)
 
     def forget(self, number: int) -> None:
         """Reset the view of a restarted node to what it can reach now."""
         for other in self._hosts:
-            self._beliefs[number, other.number] = _Belief()
+            self._beliefs[number, other.number] = _PeerView()
             self._check(self._hosts[number], other)
 
     def report_in_sync(self, host: Host, epoch: int) -> None:
         """Record that a node's replicas are in sync. Others see this at their next check."""
-        self._whole[host.boot_id] = epoch
+        self._in_sync_epochs[host.boot_id] = epoch
 
     def views(self, number: int) -> tuple[RingMemberView, ...]:
         """Return the state of all nodes that one observer has ever seen."""
@@ -92,7 +94,7 @@ class FakeMembership:
         if self._can_reach(observer, other):
             belief.reached_ns = self._sim.now
             belief.boot = other.boot_id
-            belief.in_sync_epoch = self._whole.get(belief.boot, 0)
+            belief.in_sync_epoch = self._in_sync_epochs.get(belief.boot, 0)
             state = "alive"
             if observer is not other and self._wrong and self._sim.now < self._tail:
                 state = "dead" if self._chance.randrange(PPM) < self._wrong else "alive"

@@ -36,7 +36,7 @@ from microos.ring.core import StoreCore
 from microos.ring.messages import AnyRingRequest, AnyRingResponse, RingRequestBatch
 from microos.ring.planner import InSyncReport
 from microos.rpc.messages import Frame
-from tests.sim.fuzzer import Nonsense, store_fields
+from tests.sim.fuzzer import MessageFuzzer, store_fields
 
 NAMES = (b"nonsense\0k", b"nonsense\0l", b"nonsense\0m")
 """Keys that the workload does not use."""
@@ -61,7 +61,7 @@ BODIES: Sequence[Any] = (
     int,
 )
 
-NO_PROMISES: dict[str, Callable[[], Any]] = {
+HARMLESS_FIELDS: dict[str, Callable[[], Any]] = {
     "commit": lambda: Index(0),
     "commit_term": lambda: Term(0),
     "VoteRequest.last_index": lambda: Index(0),
@@ -108,7 +108,7 @@ class FaultyMember:
         self._membership = membership
         self._calls = calls
         self._raft = raft
-        fields = NO_PROMISES | {
+        fields = HARMLESS_FIELDS | {
             "to": lambda: rng.choice(others),
             "node": self._node,
             "boot": self._boot,
@@ -121,28 +121,28 @@ class FaultyMember:
             "Call.body": self._body,
             "ProposeRequest.data": lambda: (self._command(),),
         }
-        self._nonsense = self._about_store = Nonsense(rng, self._numbers, fields)
+        self._fuzzer = self._store_fuzzer = MessageFuzzer(rng, self._numbers, fields)
         if core is not None:
             known = store_fields(rng, core, slot, NAMES) | {"boot": self._boot}
-            self._about_store = Nonsense(rng, self._numbers, known)
+            self._store_fuzzer = MessageFuzzer(rng, self._numbers, known)
         if calls is not None:
             for endpoint in self._endpoints():
                 if endpoint in calls._inline:
                     calls._inline[endpoint] = self._wrong(calls._inline[endpoint])
 
-    def speak(self) -> None:
+    def send_random_message(self) -> None:
         """Send one message to one node."""
-        rng, nonsense, calls = self._random, self._nonsense, self._calls
+        rng, fuzzer, calls = self._random, self._fuzzer, self._calls
         to, kind = rng.choice(self._others), rng.randrange(3)
         if kind == 0 and self._membership is not None:
-            messages = [nonsense.of(DatagramMessage) for _ in range(rng.randrange(1, 5))]
+            messages = [fuzzer.of(DatagramMessage) for _ in range(rng.randrange(1, 5))]
             self._membership._send(encode(messages), self._address())
         elif kind == 1 and calls is not None:
             endpoint = rng.choice([STORE, STORE, *self._endpoints()])
             calls.post(to, endpoint, self._body(), calls._clock.now() + 1.0, _ignore)
         else:
             channel = rng.choice(list(CHANNELS))
-            body = encode(nonsense.of(CHANNELS[channel]))
+            body = encode(fuzzer.of(CHANNELS[channel]))
             self._send(to, channel, pack_for_epoch(1, body) if channel is Channel.RAFT else body)
 
     def _endpoints(self) -> list[str]:
@@ -151,29 +151,31 @@ class FaultyMember:
         known = [*self._calls._inline, *self._calls._handlers]
         return [endpoint for endpoint in known if endpoint.startswith("microos.")]
 
-    def _wrong(self, answer: InlineHandler) -> InlineHandler:
+    def _wrong(self, handler: InlineHandler) -> InlineHandler:
         """Wrap a handler so that it sometimes responds with the wrong type of message."""
 
-        def answer_wrongly(body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
-            right = answer(body, sender, later)
+        def respond_incorrectly(
+            body: bytes, sender: NodeId, later: DeferredResponder
+        ) -> bytes | None:
+            right = handler(body, sender, later)
             if right is None or not self.is_active or self._random.random() < 0.7:
                 return right
-            wrong = encode(self._about_store.of(AnyRingResponse))
+            wrong = encode(self._store_fuzzer.of(AnyRingResponse))
             # The second byte is the message type. A response of the right type could acknowledge a
             # write that never happened.
             return right if wrong[1:2] == right[1:2] else wrong
 
-        return answer_wrongly
+        return respond_incorrectly
 
     # Message contents.
 
     def _body(self) -> bytes:
-        return encode(self._about_store.of(self._random.choice(BODIES)))
+        return encode(self._store_fuzzer.of(self._random.choice(BODIES)))
 
     def _command(self) -> bytes:
         """Return a sessionless command, including those that only the leader should propose."""
-        body = encode(self._nonsense.of(SystemCommand))
-        return encode(LogCommand(self._random.randrange(7), 0, self._nonsense.number(), 0, body))
+        body = encode(self._fuzzer.of(SystemCommand))
+        return encode(LogCommand(self._random.randrange(7), 0, self._fuzzer.number(), 0, body))
 
     def _numbers(self) -> list[int]:
         numbers = [0]

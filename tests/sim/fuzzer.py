@@ -23,7 +23,7 @@ T = TypeVar("T")
 _INFO: dict[Any, inspect.Type] = {}
 
 
-class Nonsense:
+class MessageFuzzer:
     """Generates random values of msgspec types.
 
     Args:
@@ -152,7 +152,7 @@ def store_fields(
     }
 
 
-def changed(rng: random.Random, data: bytes) -> bytes:
+def mutate(rng: random.Random, data: bytes) -> bytes:
     """Return the data with one to three random mutations."""
     result = bytearray(data)
     for _ in range(rng.randrange(1, 4)):

@@ -30,7 +30,7 @@ def node_name(id: NodeId) -> str:
     return f"n{int(id, 16)}"
 
 
-class Surroundings(Protocol):
+class HostEnvironment(Protocol):
     """The interface through which a host uses the cluster."""
 
     sim: Simulation
@@ -52,7 +52,7 @@ class Surroundings(Protocol):
 class Host(SimulatedMachine):
     """A machine of the `cores` layer."""
 
-    def __init__(self, cluster: Surroundings, number: int, machine_clock: MachineClock) -> None:
+    def __init__(self, cluster: HostEnvironment, number: int, machine_clock: MachineClock) -> None:
         super().__init__(cluster.sim, number, machine_clock)
         self.cluster = cluster
         self.id = node_id(number)

@@ -16,10 +16,10 @@ from tests.sim.checkers.kv import KvChecker
 from tests.sim.columns import Columns
 from tests.sim.disk_faults import set_disk_fault
 from tests.sim.faulty_member import FaultyMember
-from tests.sim.swarm import LEADER, Config, Fault, calmed, tail_fault_profile
+from tests.sim.swarm import LEADER, Config, Fault, tail_fault_profile, with_quiet_tail
 from tests.sim.workloads.store_history import keys_of
 
-DEATH_WITHIN = 5
+CRASH_WITHIN = 5
 """A triggered crash happens within this many mean sync times."""
 
 RESTART_AFTER = SECOND
@@ -48,7 +48,7 @@ class Layer:
         self.is_operated = any(fault.kind in ("operator", "rollout") for fault in plan)
         """Whether nodes are only ever stopped and started by an operator."""
         self._trigger_chance = self.sim.random("triggers")
-        self._nonsense_chance = self.sim.random("nonsense")
+        self._fuzz_chance = self.sim.random("nonsense")
         self._faulty: dict[tuple[int, int], FaultyMember] = {}
         """The faulty members, by node and boot."""
         self.call_checker = CallChecker(self.sim)
@@ -95,7 +95,7 @@ class Layer:
         """Enter the quiet tail: clear all faults and start all nodes."""
         timeout = int(self.config.raft.election_timeout_max * SECOND)
         self.network.calm(tail_fault_profile(timeout))
-        self.config = calmed(self.config, timeout)
+        self.config = with_quiet_tail(self.config, timeout)
         for machine in self.machines:
             for kind in ("stall", "full", "sync_error"):
                 set_disk_fault(machine, kind, False)
@@ -177,7 +177,7 @@ class Layer:
 
     # Faults.
 
-    def _speak(self, machine: SimulatedMachine, pause: int, until: int) -> None:
+    def _fuzz(self, machine: SimulatedMachine, pause: int, until: int) -> None:
         """Have a process send random messages every `pause` nanoseconds on average until
         `until`.
         """
@@ -190,16 +190,16 @@ class Layer:
         if member is not None:
             member.is_active = now < until
             if member.is_active:
-                machine.gate(member.speak)
+                machine.gate(member.send_random_message)
         if now < until:
-            later = now + 1 + exponential(self._nonsense_chance.getrandbits(64), pause)
-            self.sim.at(min(later, until), lambda: self._speak(machine, pause, until))
+            later = now + 1 + exponential(self._fuzz_chance.getrandbits(64), pause)
+            self.sim.at(min(later, until), lambda: self._fuzz(machine, pause, until))
 
     def trigger(self, node: int, point: str) -> None:
         """With a small probability, crash a node shortly after this critical step."""
         ppm = self.config.triggers_ppm
         if ppm and self._trigger_chance.randrange(1_000_000) < ppm:
-            later = self._trigger_chance.randrange(DEATH_WITHIN * self.config.sync_ns)
+            later = self._trigger_chance.randrange(CRASH_WITHIN * self.config.sync_ns)
             lasts = self._trigger_chance.randrange(1, SECOND)
             what: dict[str, int | list[int]] = {"node": node, "for_ns": lasts}
             self.plan([Fault(self.sim.now + later, "crash", what)])
@@ -275,7 +275,7 @@ class Layer:
             case "fuzz":
                 machine.is_faulty = True
                 until = min(self.network.horizon, self.sim.now + fault.number("for_ns"))
-                self._speak(machine, fault.number("pause_ns"), until)
+                self._fuzz(machine, fault.number("pause_ns"), until)
             case "wall":
                 machine.machine_clock.wall_offset += fault.number("jump_ns")
             case "transfer":

@@ -227,7 +227,7 @@ class Member:
         """Inspect the effects of a turn before they are carried out."""
         for note in effects.notes:
             self.host.note("raft", note)
-            self._checker.noted(self.host, raft, note)
+            self._checker.on_diagnostic(self.host, raft, note)
         if effects.persist is not None:
             self._checker.handed(self.host, effects.persist)
         for node, message in effects.messages:

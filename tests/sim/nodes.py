@@ -38,7 +38,7 @@ from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.operator import Operator, Rollout
 from tests.sim.swarm import FOLLOWED, Config, Fault
 from tests.sim.workloads.node_auth import AuthUsers
-from tests.sim.workloads.node_config import Holding, Users
+from tests.sim.workloads.node_config import HeldLock, Users
 from tests.sim.workloads.node_durable import DurableHistory
 from tests.sim.workloads.node_event import EventUsers
 from tests.sim.workloads.node_feature import FeatureChecker, FeatureUsers
@@ -66,7 +66,7 @@ class Member(NodeMachine):
         self.is_client = number >= config.nodes - config.client_nodes
         self.end_requested = trio.Event()
         """Set to ask the current process to stop or leave."""
-        self.shall_leave = False
+        self.should_leave = False
         """Whether the process should leave the cluster rather than just stop."""
         self.has_left = False
         """Whether the node has left the cluster permanently and must not be restarted."""
@@ -84,7 +84,7 @@ class NodesSimulation(Layer):
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         super().__init__(config, plan)
         self._hub = MemoryNetwork(self.network)
-        self._holdings: dict[int, Holding] = {}
+        self._holdings: dict[int, HeldLock] = {}
         self._checker = NodesChecker(
             self.sim,
             lambda: list(self._holdings.values()),
@@ -215,7 +215,7 @@ class NodesSimulation(Layer):
         if machine.is_client:
             machine.memory_disk = MemoryDisk()
         machine.end_requested = trio.Event()
-        machine.shall_leave = False
+        machine.should_leave = False
         process = machine.begin(self._hub)
         assert isinstance(process, ApplicationProcess)
         if self.config.front_ends:
@@ -231,7 +231,7 @@ class NodesSimulation(Layer):
         def observe(source: str, note: object) -> None:
             self.note(machine, source, note)
             if machine.process is process and machine.node is not None:
-                self._checker.noted(process, machine.node, source, note)
+                self._checker.on_diagnostic(process, machine.node, source, note)
 
         runtime = machine.runtime(process, observe)
         service, workload = self._workload(machine, process)
@@ -310,10 +310,10 @@ class NodesSimulation(Layer):
         """Wait for a request to stop or leave, carry it out, and terminate the process."""
         await machine.end_requested.wait()
         await (
-            node._kernel.shutdown.leave() if machine.shall_leave else node._kernel.shutdown.stop()
+            node._kernel.shutdown.leave() if machine.should_leave else node._kernel.shutdown.stop()
         )
-        machine.has_left = machine.shall_leave
-        self.note(machine, "process", "Left" if machine.shall_leave else "Stopped")
+        machine.has_left = machine.should_leave
+        self.note(machine, "process", "Left" if machine.should_leave else "Stopped")
         self.crash(machine.number, silent=False)
         self.sim.after(RESTART_AFTER, lambda: self.start(machine.number))
 
@@ -461,5 +461,5 @@ class NodesSimulation(Layer):
         # If a seed leaves before the others have joined, they may wait for it forever.
         running = [machine.node for machine in self.machines if machine.node is not None]
         if all(other.statistics().ready for other in running):
-            self.machines[node].shall_leave = True
+            self.machines[node].should_leave = True
             self.machines[node].end_requested.set()

@@ -26,14 +26,14 @@ from microos.ring.store import name_of
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.swarm import BALLAST_VALUE_BYTES
 
-PAUSE = SECOND // 2
+POLL_INTERVAL = SECOND // 2
 """Poll interval in nanoseconds."""
 
 BALLAST = "ballast"
 """The bucket whose values a rollout must preserve."""
 
 RESTART_AFTER = SECOND
-STAYING_MIN = 3
+MEMBERS_MIN = 3
 """The operator never shrinks the cluster below this many members."""
 
 
@@ -80,10 +80,10 @@ class Operator:
         """Perform steps until time runs out."""
         touched = self._machines[0]
         while True:
-            await self._pause(PAUSE)
+            await self._pause(POLL_INTERVAL)
             if self._sim.now >= self._until:
                 return
-            if await self._is_well(touched):
+            if await self._is_healthy(touched):
                 touched = self._chance.choice(self._machines)
                 self._step(touched)
 
@@ -92,7 +92,7 @@ class Operator:
         self._sim.after(delay, lot.unpark_all)
         await lot.park()
 
-    async def _is_well(self, touched: Member) -> bool:
+    async def _is_healthy(self, touched: Member) -> bool:
         """Return whether it is safe to proceed, according to the node that was changed last."""
         staying = [machine for machine in self._machines if not machine.has_left]
         if any(m.node is None or not m.running or m.end_requested.is_set() for m in staying):
@@ -112,7 +112,7 @@ class Operator:
             return
         steps = ["restart", "kill", "move"]
         staying = [m for m in self._machines if not (m.has_left or m.is_client)]
-        if len(staying) > STAYING_MIN and not machine.is_client:
+        if len(staying) > MEMBERS_MIN and not machine.is_client:
             steps.append("remove")
         step = self._chance.choice(steps)
         self._sim.sometimes(f"operator.{step}")
@@ -215,7 +215,7 @@ class Rollout(Operator):
         while not condition():
             if self._sim.now >= self._until:
                 raise TimeoutError(f"the rollout is still waiting until {what}")
-            await self._pause(PAUSE)
+            await self._pause(POLL_INTERVAL)
 
 
 def _is_ready(machine: Member) -> bool:

@@ -71,7 +71,7 @@ class SharingMachine(OwnershipMachine):
     def __init__(self, rings: Rings | None = None) -> None:
         super().__init__()
         self._rings = rings or Rings()
-        self.told: Callable[[RingChanged], None] = _ignore
+        self.on_change: Callable[[RingChanged], None] = _ignore
 
     @property
     def moved(self) -> RingChanged:
@@ -88,7 +88,7 @@ class SharingMachine(OwnershipMachine):
         moved, frozen = self._rings.moved(state)
         self.state, self.ring = state, moved.ring
         self._encoded = frozen if state.revision else b""
-        self.told(moved)
+        self.on_change(moved)
 
 
 def _ignore(moved: RingChanged) -> None:

@@ -17,7 +17,7 @@ from microos.testing._sim import cluster as engine
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT
 from microos.testing._sim.memory_network import MemoryHost
 from microos.testing._sim.network import FaultProfile
-from tests.sim.checkers.cluster import ClusterChecks, Note
+from tests.sim.checkers.cluster import ClusterChecks, ObservedEvent
 from tests.sim.packets import Captured, kinds_in
 
 
@@ -42,8 +42,8 @@ class Cluster(engine.Cluster):
         super().__init__(nodes, **options)
         self.sim, self.machines, self.departed = self._sim, self._machines, self._departed
         self.rules, self.hub, self.seeds = self._rules, self._hub, self._seeds
-        self.zones, self.is_whole = self._zones, self._has_converged
-        self.notes: list[Note] = []
+        self.zones, self.has_converged = self._zones, self._has_converged
+        self.notes: list[ObservedEvent] = []
         self.checks = ClusterChecks(self.sim, self.settings.gossip, self.machines, self.departed)
 
     @property
@@ -88,7 +88,7 @@ class Cluster(engine.Cluster):
         return packets
 
     def _record(self, number: int, boot: int, source: str, what: object) -> None:
-        note = Note(self.now, number, boot, source, what)
+        note = ObservedEvent(self.now, number, boot, source, what)
         self.notes.append(note)
         self.checks.note(note)
 

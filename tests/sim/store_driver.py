@@ -34,8 +34,8 @@ from tests.sim.member import Member
 from tests.sim.rings import Rings, SharingMachine
 from tests.sim.workloads.cores_config import Agent
 
-UP_EVERY = SECOND // 4
-LOOK_EVERY = SECOND // 20
+POLL_INTERVAL = SECOND // 4
+PLAN_INTERVAL = SECOND // 20
 """Nanoseconds between runs of the planner on the leader."""
 
 Views = Callable[[], tuple[RingMemberView, ...]]
@@ -111,10 +111,10 @@ class HeapStoreDriver(StoreDriver):
         self._callbacks: dict[int, Callable[[object], None]] = {}
         """The completion callback of each operation in flight."""
         calls.serve_inline(REPORT, self._take_report)
-        machine.told = lambda _: self._ring_changed()
+        machine.on_change = lambda _: self._ring_changed()
         self._start()
         self._watch(self.core)
-        self._look()
+        self._poll_members()
 
     def _watch(self, core: StoreCore) -> None:
         """Check that requests addressed to an earlier boot of this node are never served."""
@@ -123,22 +123,22 @@ class HeapStoreDriver(StoreDriver):
         def watched(
             request: RingRequest, sender: NodeId, now: float, handle: int
         ) -> AnyRingResponse | None:
-            answer = serve(request, sender, now, handle)
+            response = serve(request, sender, now, handle)
             if request.boot != core.me.boot and not (
-                answer and answer.code & ReplicaCode.WRONG_BOOT
+                response and response.code & ReplicaCode.WRONG_BOOT
             ):
                 self._sim.fail("safety", "kv.boot", f"{core.me} served {request}")
-            return answer
+            return response
 
         core.serve = watched  # type: ignore[method-assign]
 
-    def _look(self) -> None:
+    def _poll_members(self) -> None:
         """Poll for membership changes, so that they are noticed with a delay."""
         views = self._views()
         if views != self._seen:
             self._seen = views
             self._members_changed()
-        self._later_on(UP_EVERY, self._look)
+        self._later_on(POLL_INTERVAL, self._poll_members)
 
     def _ring_changed(self) -> None:
         if self._machine.state.revision:
@@ -215,7 +215,7 @@ class HeapProposer(OwnershipProposer):
             elif self._planner is None:
                 self._planner = RingPlanner(self.settings)
             if self._planner is None or not await self._plan(self._planner):
-                await self._agent.host.wait(LOOK_EVERY)
+                await self._agent.host.wait(PLAN_INTERVAL)
 
 
 def _ignore(*_: object) -> None:

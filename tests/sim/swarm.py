@@ -83,7 +83,7 @@ class Fault(msgspec.Struct, frozen=True, array_like=True):
         return value
 
 
-class Store(msgspec.Struct, kw_only=True):
+class StoreWorkloadConfig(msgspec.Struct, kw_only=True):
     """The drawn settings of the KV and RPC workload."""
 
     keys: int
@@ -102,7 +102,7 @@ class Store(msgspec.Struct, kw_only=True):
     """The false positive rate per check, in runs without gossip."""
 
 
-class Events(msgspec.Struct, kw_only=True):
+class EventWorkloadConfig(msgspec.Struct, kw_only=True):
     """The drawn settings of the durable event workload."""
 
     keys: int
@@ -149,7 +149,7 @@ class Config(msgspec.Struct, kw_only=True):
     members: int = 0
     """Size of the gossip group including `nodes`, or 0 to run without gossip."""
 
-    store: Store | None = None
+    store: StoreWorkloadConfig | None = None
 
     client_nodes: int = 0
     """How many nodes, counting from the last, run in client mode, with no log and no keys."""
@@ -160,7 +160,7 @@ class Config(msgspec.Struct, kw_only=True):
     shares_locks: bool = False
     """Whether the workload includes shared locks, semaphores and leader elections."""
 
-    events: Events | None = None
+    events: EventWorkloadConfig | None = None
 
     has_features: bool = False
     """Whether the workload in `tests/sim/workloads/node_feature.py` runs too."""
@@ -266,7 +266,7 @@ def draw(
         plan += _client_restarts(chance, config)
     plan += cuts
     plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
-    return config, plan + _nonsense(Random(f"{seed}/{nodes}/{seconds}/{layer}/nonsense"), config)
+    return config, plan + _fuzz_faults(Random(f"{seed}/{nodes}/{seconds}/{layer}/nonsense"), config)
 
 
 def _operated(config: Config) -> Config:
@@ -278,7 +278,7 @@ def _operated(config: Config) -> Config:
     raft = config.raft
     timeout = max(raft.election_timeout_max, (config.end_ns - config.tail_ns) / SECOND / 40)
     config = msgspec.structs.replace(
-        calmed(config, int(timeout * SECOND)),
+        with_quiet_tail(config, int(timeout * SECOND)),
         fault_profile=tail_fault_profile(int(timeout * SECOND)),
         triggers_ppm=0,
         ttl=config.ttl * timeout / raft.election_timeout_max,
@@ -304,7 +304,7 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
     slow timers and few operations, because minutes of heartbeats would dominate the CPU time.
     """
     pause = 4 * SECOND
-    store = config.store or Store(
+    store = config.store or StoreWorkloadConfig(
         keys=1,
         clients=1,
         think_ns=0,
@@ -317,7 +317,7 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
     # Replacing a node moves its share of the replicas twice: to the other nodes, and back.
     seconds = 20 + 5 * move_seconds + 12 * config.nodes + ROLLOUT_TAIL
     return msgspec.structs.replace(
-        calmed(config, SECOND),
+        with_quiet_tail(config, SECOND),
         seconds=seconds,
         ballast=move_seconds * ROLLOUT_TRANSFER_RATE // BALLAST_VALUE_BYTES,
         fault_profile=tail_fault_profile(SECOND),
@@ -369,7 +369,7 @@ def tail_fault_profile(timeout: int) -> FaultProfile:
     )
 
 
-def calmed(config: Config, timeout: int) -> Config:
+def with_quiet_tail(config: Config, timeout: int) -> Config:
     """Return the configuration of the quiet tail, with fast disks and short turns."""
     return msgspec.structs.replace(
         config,
@@ -412,10 +412,10 @@ def _config(chance: Random, seed: int, nodes: int, seconds: int, layer: str) -> 
     )
 
 
-def _store(chance: Random) -> Store | None:
+def _store(chance: Random) -> StoreWorkloadConfig | None:
     if chance.random() < 0.2:
         return None
-    return Store(
+    return StoreWorkloadConfig(
         keys=chance.choice((1, 1, 2, 4)),
         clients=chance.choice((1, 1, 2)),
         think_ns=_log_uniform(chance, 50 * MILLISECOND, SECOND),
@@ -427,10 +427,10 @@ def _store(chance: Random) -> Store | None:
     )
 
 
-def _events(chance: Random) -> Events | None:
+def _events(chance: Random) -> EventWorkloadConfig | None:
     if chance.random() < 0.5:
         return None
-    return Events(
+    return EventWorkloadConfig(
         # Few enough events per key that their handlers can keep up.
         keys=chance.choice((4, 16)),
         think_ns=_log_uniform(chance, 200 * MILLISECOND, SECOND),
@@ -532,7 +532,7 @@ def _regions(chance: Random, config: Config) -> list[Fault]:
     return cuts
 
 
-def _nonsense(chance: Random, config: Config) -> list[Fault]:
+def _fuzz_faults(chance: Random, config: Config) -> list[Fault]:
     """In a quarter of the runs, return faults that make one member send random messages."""
     if config.layer == "streams" or config.nodes < 3 or chance.random() < 0.75:
         return []

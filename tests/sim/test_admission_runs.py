@@ -103,7 +103,7 @@ def test_members_converge_and_revoked_machines_stay_out(seed: int) -> None:
             machines = cluster[cluster.leader()].auth.cluster.machines()
             return {int(machine.name[1:]) for machine in machines if machine.is_revoked}
 
-        def is_whole() -> bool:
+        def has_converged() -> bool:
             """Return whether the members see exactly each other."""
             with suppress(AssertionError):
                 out = revoked()
@@ -117,7 +117,7 @@ def test_members_converge_and_revoked_machines_stay_out(seed: int) -> None:
                 )
             return False
 
-        await cluster.wait_until(is_whole, 60.0, "the members were together")
+        await cluster.wait_until(has_converged, 60.0, "the members were together")
         staying = sorted(sim.present - revoked())
         await cluster[staying[-1]].config.set("limits", 1)
 

@@ -25,7 +25,7 @@ def for_each_bug() -> pytest.MarkDecorator:
 def test_planted_bug_is_found(canary: Canary) -> None:
     found = in_fresh_process(canary)
 
-    assert any(fnmatchcase(found["cause"], wanted) for wanted in canary.dies), found
+    assert any(fnmatchcase(found["cause"], wanted) for wanted in canary.violates), found
     if found["number"] != canary.seeds[0]:
         assert_unmodified_code_passes(canary, found["number"])
 

@@ -32,7 +32,7 @@ from microos.ring.placement import digest
 from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
 from microos.sync._machine import LockMachine
-from tests.sim.fuzzer import Nonsense
+from tests.sim.fuzzer import MessageFuzzer
 
 COMMANDS: dict[int, Any] = {
     0: SystemCommand,
@@ -68,7 +68,7 @@ def new_machines() -> CompositeMachine:
     )
 
 
-def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
+def generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
     def one_of(*values: Any) -> Callable[[], Any]:
         return lambda: rng.choice(values)
 
@@ -83,7 +83,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
     known = machines._machines[7]
     assert isinstance(known, registry.MemberRegistry)
     digest_of_secret = one_of(b"1" * 32, b"2" * 32)
-    nonsense = Nonsense(
+    fuzzer = MessageFuzzer(
         rng,
         lambda: [machines.applied, pack_position(1, machines.applied), *range(4)],
         {
@@ -97,7 +97,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
             "value": one_of(encode(1), encode({}), b"", b"\xc1"),
             "if_version": one_of(None, 0, 1),
             "records": lambda: tuple(
-                encode(nonsense.of(EventRecord)) for _ in range(rng.randrange(3))
+                encode(fuzzer.of(EventRecord)) for _ in range(rng.randrange(3))
             ),
             "topic": one_of("t", "u"),
             "consumer": one_of(0, 1),
@@ -135,7 +135,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
             "revoked": one_of("", "a"),
         },
     )
-    return nonsense
+    return fuzzer
 
 
 @pytest.mark.seeds(15)
@@ -143,19 +143,19 @@ def test_no_command_crashes_the_state_machines(seed: int) -> None:
     """The resulting state is valid and survives a snapshot round trip."""
     rng = random.Random(seed)
     machines = new_machines()
-    nonsense = generator(rng, machines)
+    fuzzer = generator(rng, machines)
     for index in range(1, 250):
         number, session = rng.choice([0, *range(1, 9), *range(1, 12)]), 0
-        body = encode(nonsense.of(COMMANDS.get(number, int)))
+        body = encode(fuzzer.of(COMMANDS.get(number, int)))
         if len(machines.sessions()) < 3:
             number, body = 0, encode(OpenSession(10.0, NodeId("a"), BootId(index)))
         elif rng.random() < 0.95:
             session = rng.choice(list(machines.sessions()))
-        sequence = rng.choice([index, index, index, nonsense.number()])
-        answered = nonsense.number() if rng.random() < 0.01 else 0
+        sequence = rng.choice([index, index, index, fuzzer.number()])
+        answered = fuzzer.number() if rng.random() < 0.01 else 0
         command = encode(LogCommand(number, session, sequence, answered, body))
         data = command if rng.random() < 0.95 else rng.randbytes(9)
-        time = rng.choice([0, machines.time, machines.time + 10**7, nonsense.number(0, 1 << 62)])
+        time = rng.choice([0, machines.time, machines.time + 10**7, fuzzer.number(0, 1 << 62)])
         machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.COMMAND, data))
         if index % 30 == 0:
             machines.check()

@@ -10,7 +10,7 @@ import pytest
 from microos._storage.files import CorruptionError
 from microos._storage.memory import MemoryDisk
 from microos._storage.recovery import segment_name
-from tests.sim.fuzzer import changed
+from tests.sim.fuzzer import mutate
 from tests.storage.history import (
     State,
     Step,
@@ -125,7 +125,7 @@ async def test_changed_files_are_damaged_or_have_an_earlier_state(seed: int) -> 
     files = memory_disk.durable()
     for _ in range(10):
         name = generator.choice(list(files))
-        memory_disk.restore({**files, name: changed(generator, files[name])})
+        memory_disk.restore({**files, name: mutate(generator, files[name])})
         with suppress(CorruptionError):
             await recovered(memory_disk, states)
 

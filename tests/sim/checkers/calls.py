@@ -43,7 +43,7 @@ class CallChecker:
         if operation.outcome == "unavailable":
             self._fail("no_effect", f"a handler started after the failure of {operation}")
 
-    def ended(self, operation: CallOperation, answer: tuple[int, str] | None) -> None:
+    def ended(self, operation: CallOperation, response: tuple[int, str] | None) -> None:
         """Check a completed call.
 
         Args:
@@ -54,8 +54,8 @@ class CallChecker:
         self._sim.trace("call", operation.caller, operation.outcome)
         if operation.outcome == "unavailable" and operation.begun:
             self._fail("no_effect", f"a handler started for {operation}")
-        if answer not in (None, (operation.number, operation.callee)):
-            self._fail("response", f"{operation} got the response for (call, node) {answer}")
+        if response not in (None, (operation.number, operation.callee)):
+            self._fail("response", f"{operation} got the response for (call, node) {response}")
 
     def final(self, since_ns: int, running: Mapping[str, float]) -> None:
         """Check the history at the end of the quiet tail.

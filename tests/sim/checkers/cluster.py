@@ -27,7 +27,7 @@ from tests.sim.checkers.membership import MembershipChecker
 from tests.sim.checkers.raft import DIGEST_EVERY
 
 
-class Note(msgspec.Struct, frozen=True):
+class ObservedEvent(msgspec.Struct, frozen=True):
     """A diagnostic event, with the time and the process that emitted it."""
 
     at: float
@@ -56,10 +56,10 @@ class ClusterChecks:
         self._digests: dict[tuple[str, int, bool], tuple[int, int]] = {}
         self._departed = departed
 
-    def note(self, note: Note) -> None:
+    def note(self, note: ObservedEvent) -> None:
         """Check a diagnostic event and the state of the node that emitted it."""
         if note.source == "gossip":
-            self._gossip.noted(f"n{note.node}", note.boot, note.what)
+            self._gossip.on_diagnostic(f"n{note.node}", note.boot, note.what)
         match note.what:
             case ClusterEstablished(cluster, epoch):
                 self._cluster[note.node] = f"{cluster}/{epoch}"
@@ -72,7 +72,7 @@ class ClusterChecks:
                     "safety", "gossip.left_is_not_dead", f"n{note.node} reports {node} dead"
                 )
 
-    def _lead(self, term: int, note: Note) -> None:
+    def _lead(self, term: int, note: ObservedEvent) -> None:
         leader = (note.node, note.boot)
         other = self._leaders.setdefault((self._cluster[note.node], term), leader)
         if other != leader:

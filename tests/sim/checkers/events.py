@@ -37,7 +37,7 @@ from microos.raft.composite import ApplyResult
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
 from microos.testing._sim.simulation import SECOND, Simulation
 
-RESTS = 5 * SECOND
+IDLE_MAX = 5 * SECOND
 """Nanoseconds that a lagging partition may stay idle during the quiet tail.
 
 This allows for the retry backoff and for a session to expire.
@@ -52,7 +52,7 @@ class Owner(Protocol):
 
     name: str
 
-    def is_sure(self) -> bool:
+    def has_valid_lease(self) -> bool:
         """Return whether its process is running and its session is valid."""
 
 
@@ -117,9 +117,9 @@ class EventChecker:
             return  # The command was rejected, or is a system command.
         if command.machine == machine.NUMBER:
             body = _decode_event_command(command.body)
-            answer = machine.EventMachine.decode_result(done.result)
-            if isinstance(body, PublishEvents) and isinstance(answer, PublishResult):
-                for record, position in zip(body.records, answer.positions, strict=True):
+            response = machine.EventMachine.decode_result(done.result)
+            if isinstance(body, PublishEvents) and isinstance(response, PublishResult):
+                for record, position in zip(body.records, response.positions, strict=True):
                     self._published(record, position)
             for _, event in done.events:
                 if isinstance(event, ChunkRemoved):
@@ -211,7 +211,7 @@ class EventChecker:
         if earlier:
             self._fail("safety", "order", f"{owner.name} starts {position} before {earlier}")
         other, running = group.running.get(key, (owner, position))
-        if other.is_sure() and (other is not owner or running != position):
+        if other.has_valid_lease() and (other is not owner or running != position):
             self._fail(
                 "safety",
                 "overlap",
@@ -251,11 +251,11 @@ class EventChecker:
         """
         for name, group in self._groups.items():
             for number, events in enumerate(group.open):
-                owner, rests = group.owners[number], self._sim.now - group.active_ns[number]
-                if events and rests > RESTS and (owner is None or owner[0] not in outside):
+                owner, idle_ns = group.owners[number], self._sim.now - group.active_ns[number]
+                if events and idle_ns > IDLE_MAX and (owner is None or owner[0] not in outside):
                     self._fail(
                         "liveness",
                         "blocked",
-                        f"partition {number} of {name} has been idle for {rests / SECOND:.1f} s; "
+                        f"partition {number} of {name} has been idle for {idle_ns / SECOND:.1f} s; "
                         f"pending: {sorted(events)}",
                     )

@@ -33,7 +33,7 @@ class GossipChecker:
         self.settled_ns: int | None = None
         """From this time on, no running member may be declared dead."""
 
-    def noted(self, name: str, note: object) -> None:
+    def on_diagnostic(self, name: str, note: object) -> None:
         """Check a diagnostic event from the process `name`."""
         if isinstance(note, MemberDied) and self.settled_ns is not None:
             for gossip in self._gossips():
@@ -69,9 +69,9 @@ class GossipChecker:
                 if node in seen and seen[node].state in (MemberState.ALIVE, MemberState.SUSPECT):
                     detail = f"{gossip.host.name} has {seen[node]}"
                     self._fail("completeness", detail, kind="liveness")
-            for node, wanted in running.items():
+            for node, expected in running.items():
                 member = seen.get(node)
-                if member is None or (member.boot, member.record, member.state) != wanted:
+                if member is None or (member.boot, member.record, member.state) != expected:
                     self._fail("views", f"{gossip.host.name} has {member}", kind="liveness")
 
     def _fail(self, invariant: str, detail: str, *, kind: str = "safety") -> None:

@@ -43,7 +43,7 @@ from tests.sim.workloads.store_history import KvOperation, place_of
 REPORTED = 12
 """How many preceding operations a linearizability failure lists."""
 
-TTL_SHARE = 0.9
+TTL_FRACTION = 0.9
 """Fraction of its TTL after which a value may expire, allowing for clock drift."""
 
 CHECK_EVERY = SECOND // 4
@@ -91,7 +91,7 @@ class KvChecker:
         """Maps a key and version to the conditional write that replaced it."""
         self._seen: dict[int, KvOperation] = {}
         """Maps each value to the first operation that read it."""
-        sim.after(CHECK_EVERY, self._check_reported_copies)
+        sim.after(CHECK_EVERY, self._check_reported_replication)
 
     def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
         self._sim.fail(kind, f"kv.{invariant}", detail)
@@ -123,13 +123,13 @@ class KvChecker:
         self._gone[owner] = self._sim.now
         self._find_losses()
 
-    def _check_reported_copies(self) -> None:
+    def _check_reported_replication(self) -> None:
         """Compare the replication status that each node reports with the actual one.
 
         A node may not have detected a recent failure yet, but it must account for every owner that
         died before its ring epoch began.
         """
-        self._sim.after(CHECK_EVERY, self._check_reported_copies)
+        self._sim.after(CHECK_EVERY, self._check_reported_replication)
         cores = self._store_cores()
         for core in cores.values():
             if core.under_replicated:
@@ -191,7 +191,7 @@ class KvChecker:
         if operation.one or not self._is_checked(operation):
             return
         self._compare(operation)
-        if operation.version and not (operation.kind == "get" and operation.is_gone):
+        if operation.version and not (operation.kind == "get" and operation.is_absent):
             self._check_visible(operation)
         if operation.condition is not None:
             self._conditional(operation)
@@ -215,7 +215,7 @@ class KvChecker:
             and writer.ended_ns < read.begun_ns
             and not (read.one or writer.one)
             and self._is_checked(writer)
-            and writer.shown != read.shown
+            and writer.visible_version != read.visible_version
         ):
             self._fail("version", f"{read} found the value of {writer} under another version")
         self._seen.setdefault(read.found, read)
@@ -223,7 +223,7 @@ class KvChecker:
 
     def _name(self, operation: KvOperation, value: int) -> None:
         """Check that a version has only one value."""
-        known = self._value_of.setdefault((operation.key, operation.shown), value)
+        known = self._value_of.setdefault((operation.key, operation.visible_version), value)
         if known != value:
             self._fail(
                 "provenance", f"{operation}: value {value}, but the same version had value {known}"
@@ -239,13 +239,13 @@ class KvChecker:
             assert operation.ended_ns is not None
             if operation.version < version and not (
                 operation.version == 0
-                and self._may_be_gone(operation.key, version, operation.ended_ns)
+                and self._may_be_removed(operation.key, version, operation.ended_ns)
             ):
                 self._fail("stale_read", f"{operation}, but known before it began: {before}")
         elif operation.version <= version:
             self._fail("order", f"{operation}, but known before it began: {before}")
 
-    def _may_be_gone(self, key: bytes, version: int, by_ns: int) -> bool:
+    def _may_be_removed(self, key: bytes, version: int, by_ns: int) -> bool:
         """Return whether a delete or an expiry may have removed the version by this time."""
         return any(
             (other.kind == "delete" or (other.kind == "put" and other.ttl_ms))
@@ -266,7 +266,7 @@ class KvChecker:
         best = newest[-1] if newest else (0, operation)
         if operation.version > best[0]:
             writer = operation
-            if operation.found is not None and not operation.is_gone:
+            if operation.found is not None and not operation.is_absent:
                 writer = self.history[operation.found]  # Only the write records the TTL.
             best = (operation.version, writer)
         ends.append(operation.ended_ns)
@@ -329,7 +329,7 @@ class KvChecker:
                 ):
                     # The value was deleted before its write was acknowledged, and the tombstone
                     # has been purged.
-                    return not self._may_be_gone(operation.key, operation.version, self._sim.now)
+                    return not self._may_be_removed(operation.key, operation.version, self._sim.now)
                 return version_to_int(version_of(kept)) < operation.version
 
             def quorum_lacks(row: ReplicaSet, votes: bool) -> bool:
@@ -401,13 +401,13 @@ class KvChecker:
         entries = [cores[owner].replica.store.get(slot, name, 0) for owner in row]
         found = [version_to_int(version_of(entry)) for entry in entries]
         # Some owners may have purged a tombstone that others still have.
-        is_gone = all(entry is None or is_tombstone(entry) for entry in entries)
-        if len({*found}) != 1 and not is_gone:
+        is_absent = all(entry is None or is_tombstone(entry) for entry in entries)
+        if len({*found}) != 1 and not is_absent:
             self._fail("replicas", f"{key!r}: {dict(zip(row, found, strict=True))}", "liveness")
         newest = self._newest[key][-1] if self._newest[key] else None
         if newest is None or max(found) >= newest[0]:
             return
-        if any(found) or not self._may_be_gone(key, newest[0], self._sim.now):
+        if any(found) or not self._may_be_removed(key, newest[0], self._sim.now):
             self._fail(
                 "lost", f"{key!r}: the owners have versions {found}, acknowledged was {newest}"
             )
@@ -423,8 +423,8 @@ def steps_of(operations: Sequence[KvOperation], since_ns: float = -1) -> Iterato
     """
     value_of: dict[int, Hashable] = {0: None}
     for o in operations:
-        if o.outcome == "ok" and not o.is_gone and o.kind != "delete":
-            value_of[o.shown] = o.number if o.kind == "put" else o.found
+        if o.outcome == "ok" and not o.is_absent and o.kind != "delete":
+            value_of[o.visible_version] = o.number if o.kind == "put" else o.found
     for o in operations:
         complete = o.begun_ns > since_ns
         begun, ended = float(o.begun_ns) if complete else -inf, inf
@@ -433,7 +433,7 @@ def steps_of(operations: Sequence[KvOperation], since_ns: float = -1) -> Iterato
             ended = float(o.ended_ns)
         if o.kind == "get" or o.outcome == "conflict":
             if ended < inf:
-                found = o.found if o.kind == "get" else value_of.get(o.shown, ANY)
+                found = o.found if o.kind == "get" else value_of.get(o.visible_version, ANY)
                 yield Step(begun=begun, ended=ended, requires=found, label=str(o))
         elif o.outcome != "unavailable":
             requires: Hashable = ANY
@@ -443,5 +443,5 @@ def steps_of(operations: Sequence[KvOperation], since_ns: float = -1) -> Iterato
             yield Step(begun=begun, ended=ended, requires=requires, leaves=leaves, label=str(o))
             if o.ttl_ms:
                 # Owners measure the TTL on clocks that drift.
-                end = begun + o.ttl_ms * TTL_SHARE * MILLISECOND
+                end = begun + o.ttl_ms * TTL_FRACTION * MILLISECOND
                 yield Step(begun=end, requires=o.number, leaves=None, repeats=True)

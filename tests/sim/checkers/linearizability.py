@@ -137,7 +137,7 @@ def _bounded(steps: list[Step]) -> list[Step]:
     return bounded
 
 
-class Placed(NamedTuple):
+class LoggedOperation(NamedTuple):
     """An operation and its position in a log."""
 
     operation: Any
@@ -147,7 +147,7 @@ class Placed(NamedTuple):
     """The object that the operation applies to, or empty if the log orders all operations."""
 
 
-def disorder(placed: Sequence[Placed]) -> str:
+def real_time_violation(placed: Sequence[LoggedOperation]) -> str:
     """Describe the first violation of real-time order in the log, or return an empty string."""
     returned = [p for p in placed if p.operation.returned_ns is not None]
     returned.sort(key=lambda p: p.operation.returned_ns)

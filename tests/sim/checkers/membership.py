@@ -26,13 +26,13 @@ class MembershipChecker:
         ttl: Seconds for which a dead member is remembered.
     """
 
-    def __init__(self, sim: Simulation, lifetime: float) -> None:
+    def __init__(self, sim: Simulation, ttl: float) -> None:
         self._sim = sim
-        self._lifetime = int(lifetime * SECOND)
+        self._ttl = int(ttl * SECOND)
         self._dead: dict[tuple[str, int, NodeId], int] = {}
         """Maps (observer, observer's boot, dead member) to when `MemberDied` was emitted."""
 
-    def noted(self, name: str, boot: int, note: object) -> None:
+    def on_diagnostic(self, name: str, boot: int, note: object) -> None:
         """Check a diagnostic event from the process `name`."""
         match note:
             case MemberDied(node):
@@ -42,7 +42,7 @@ class MembershipChecker:
             case MemberJoined(node):
                 since = self._dead.pop((name, boot, node), None)
                 # Allow half the TTL, because clocks drift and the update may have been delayed.
-                if since is not None and self._sim.now - since < self._lifetime // 2:
+                if since is not None and self._sim.now - since < self._ttl // 2:
                     self._sim.fail(
                         "safety",
                         "gossip.forgotten",

@@ -39,11 +39,11 @@ from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.auth import AuthChecker
 from tests.sim.checkers.events import EventChecker
 from tests.sim.checkers.kv import KvChecker
-from tests.sim.checkers.linearizability import Placed, disorder
+from tests.sim.checkers.linearizability import LoggedOperation, real_time_violation
 from tests.sim.checkers.membership import MembershipChecker
 from tests.sim.checkers.raft import LogChecker
 from tests.sim.member import EPOCH
-from tests.sim.workloads.node_config import Holding, Operation
+from tests.sim.workloads.node_config import HeldLock, Operation
 from tests.sim.workloads.node_feature import PLAN, FeatureChecker
 
 
@@ -64,7 +64,7 @@ class NodesChecker(LogChecker):
     def __init__(
         self,
         sim: Simulation,
-        holdings: Callable[[], list[Holding]],
+        holdings: Callable[[], list[HeldLock]],
         gossip: GossipSettings,
         features: FeatureChecker,
     ) -> None:
@@ -105,13 +105,15 @@ class NodesChecker(LogChecker):
 
     # During the run.
 
-    def noted(self, process: SimulatedProcess, node: Node, source: str, note: object) -> None:
+    def on_diagnostic(
+        self, process: SimulatedProcess, node: Node, source: str, note: object
+    ) -> None:
         if source == "node" and type(note).__name__ == "ClusterEstablished":
             self._clusters[getattr(note, "cluster", "")] = None
             if len(self._clusters) > 1:
                 self._fail("safety", "bootstrap.two_clusters", ", ".join(self._clusters))
         if source == "gossip":
-            self._gossip.noted(process.name, process.boot, note)
+            self._gossip.on_diagnostic(process.name, process.boot, note)
         raft = raft_of(node)
         if raft is None or source != "raft":
             return
@@ -236,9 +238,9 @@ class NodesChecker(LogChecker):
         if covered < raft.log.first_index - 1:
             detail = f"{name} has {covered}, expected {raft.log.first_index - 1}"
             self._fail("safety", "storage.snapshot_lost", detail)
-        hard, wanted = found.hard_state, raft._writes.submitted
-        if not raft._writes.batches and (hard.term, hard.vote) != (wanted.term, wanted.vote):
-            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, expected {wanted}")
+        hard, expected = found.hard_state, raft._writes.submitted
+        if not raft._writes.batches and (hard.term, hard.vote) != (expected.term, expected.vote):
+            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, expected {expected}")
 
     # Final checks.
 
@@ -261,7 +263,7 @@ class NodesChecker(LogChecker):
     def final(self, history: list[Operation]) -> None:
         """Check the users' history against the log."""
         self.events.final()
-        placed: list[Placed] = []
+        placed: list[LoggedOperation] = []
         for operation in history:
             if operation.kind == "set":
                 self._set(operation, placed)
@@ -270,23 +272,25 @@ class NodesChecker(LogChecker):
             elif operation.token:
                 if (operation.name, operation.token) not in self._grants:
                     self._fail("linearizability", "lock.token", f"{operation} is not in the log")
-                placed.append(Placed(operation, operation.token, operation.name))
-        detail = disorder(placed)
+                placed.append(LoggedOperation(operation, operation.token, operation.name))
+        detail = real_time_violation(placed)
         if detail:
             self._fail("linearizability", "real_time", detail)
 
-    def _set(self, operation: Operation, placed: list[Placed]) -> None:
+    def _set(self, operation: Operation, placed: list[LoggedOperation]) -> None:
         written = self._written.get(operation.value)
         if operation.outcome == "ok":
             if written is None or written[1] != operation.version:
                 self._fail("linearizability", "set.result", f"{operation}, the log: {written}")
                 return
-            placed.append(Placed(operation, written[0], operation.name))
+            placed.append(LoggedOperation(operation, written[0], operation.name))
         elif operation.outcome in ("rejected", "unavailable") and written is not None:
             self._fail("linearizability", "set.no_effect", f"{operation}, the log: {written}")
 
-    def _read(self, operation: Operation, placed: list[Placed]) -> None:
+    def _read(self, operation: Operation, placed: list[LoggedOperation]) -> None:
         found = self._documents.get((operation.name, operation.version), ("", 0))
         if found != (operation.value, operation.revision):
             self._fail("linearizability", "read.value", f"{operation}, the log: {found}")
-        placed.append(Placed(operation, unpack_position(operation.revision)[1], operation.name))
+        placed.append(
+            LoggedOperation(operation, unpack_position(operation.revision)[1], operation.name)
+        )

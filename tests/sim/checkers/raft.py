@@ -102,9 +102,9 @@ class LogChecker:
             self._sim.fail("safety", "raft.two_leaders", f"term {term}: {before} and {name}")
         last = newest_before(term, self.committed, self.last_index)
         if last in self.committed and raft.log.first_index <= last:
-            wanted, found = self.committed[last].term, raft.log.term(last)
-            if wanted != found:
-                detail = f"{name} leads term {term} without ({last}, {wanted}): {found}"
+            expected, found = self.committed[last].term, raft.log.term(last)
+            if expected != found:
+                detail = f"{name} leads term {term} without ({last}, {expected}): {found}"
                 self._sim.fail("safety", "raft.leader_completeness", detail)
 
 
@@ -244,7 +244,7 @@ class RaftChecker(LogChecker):
         if hard.term < term or (hard.term == term and hard.vote != candidate):
             self._fail("durability", f"{host.name} votes in {term}, but has persisted only {hard}")
 
-    def noted(self, host: Host, raft: Raft, note: Note) -> None:
+    def on_diagnostic(self, host: Host, raft: Raft, note: Note) -> None:
         if raft.term < self._terms.get(host.id, 0):
             self._fail("term_fell", f"{host.name}: {self._terms[host.id]} to {raft.term}")
         self._terms[host.id] = raft.term
@@ -308,8 +308,8 @@ class RaftChecker(LogChecker):
             self._same_digest(host, machines)
 
     def _same_digest(self, host: Host, machines: CompositeMachine) -> None:
-        wanted = self._digests.get(machines.applied)
-        if wanted is not None and wanted != machines.digest():
+        expected = self._digests.get(machines.applied)
+        if expected is not None and expected != machines.digest():
             self._fail("digest", f"{host.name} differs at {machines.applied}")
 
     def final(self, host: Host, machines: CompositeMachine) -> None:

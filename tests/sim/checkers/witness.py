@@ -30,7 +30,7 @@ from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LockFreed, LockGranted, LockLost, LockQueued
 from microos.testing._sim.simulation import Simulation
-from tests.sim.checkers.linearizability import Placed, disorder
+from tests.sim.checkers.linearizability import LoggedOperation, real_time_violation
 from tests.sim.workloads.cores_config import Agent, Operation
 from tests.sim.workloads.cores_config import Kind as OperationKind
 
@@ -81,7 +81,7 @@ class Witness:
         elif isinstance(event, SessionEnded):
             del self._sessions[event.session]
             for agent in self._agents():
-                if agent.session.id == event.session and agent.is_sure():
+                if agent.session.id == event.session and agent.has_valid_lease():
                     self._fail(
                         "safety",
                         "sync.expired_early",
@@ -189,27 +189,27 @@ class Witness:
 
     def final(self, history: list[Operation]) -> None:
         """Check every operation that returned a result."""
-        placed: list[Placed] = []
+        placed: list[LoggedOperation] = []
         for operation in history:
             if operation.returned_ns is None:
                 continue
             if operation.kind is OperationKind.READ:
-                placed.append(Placed(operation, operation.index))
+                placed.append(LoggedOperation(operation, operation.index))
                 self._read(operation)
                 continue
             if _reason(operation.result) == "answered":
                 self._fail("linearizability", "forgotten_early", f"{operation}")
             first = self._first.get((operation.session, operation.sequence))
             if first is None:
-                if not _is_refused(operation.result):
+                if not _is_rejected(operation.result):
                     self._fail("linearizability", "acknowledged_unapplied", f"{operation}")
                 continue
-            if not _is_refused(operation.result) and operation.result != first[1]:
+            if not _is_rejected(operation.result) and operation.result != first[1]:
                 self._fail(
                     "linearizability", "result", f"{operation}, expected from the log: {first}"
                 )
-            placed.append(Placed(operation, first[0]))
-        detail = disorder(placed)
+            placed.append(LoggedOperation(operation, first[0]))
+        detail = real_time_violation(placed)
         if detail:
             self._fail("linearizability", "real_time", detail)
 
@@ -234,13 +234,13 @@ def _command(entry: RaftEntry) -> LogCommand | None:
         return None
 
 
-def _is_refused(result: bytes | None) -> bool:
+def _is_rejected(result: bytes | None) -> bool:
     return result is not None and msgspec.msgpack.decode(result)[0] == 0
 
 
 def _reason(result: bytes | None) -> str:
     """Return the reason for a rejection, or an empty string."""
-    return str(msgspec.msgpack.decode(result or b"")[2]) if _is_refused(result) else ""
+    return str(msgspec.msgpack.decode(result or b"")[2]) if _is_rejected(result) else ""
 
 
 def _agrees(expected: bytes, found: bytes | None) -> bool:

@@ -66,12 +66,12 @@ class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Send time in seconds, by the owner's clock."""
 
 
-class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class KeepAliveAck(msgspec.Struct, frozen=True, array_like=True, tag=2):
     session: SessionId
     sent: float
 
 
-_decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
+_decode: Decoder[KeepAlive | KeepAliveAck] = Decoder(KeepAlive | KeepAliveAck)
 
 
 class Kind(IntEnum):
@@ -140,12 +140,12 @@ class Agent:
             sent = self._now()
             body = OpenSession(self._drawn.ttl, self.host.id, BootId(self.host.boot))
             opened = await self._commit(self._system_command(body))
-            answer = None if opened is None else decode_system_result(opened)
-            if not isinstance(answer, OpenSessionResult):
+            response = None if opened is None else decode_system_result(opened)
+            if not isinstance(response, OpenSessionResult):
                 continue
             # Count from the send time, which is earlier than the apply time that the leader uses.
             session = self.session = NodeSession(
-                answer.session, self._drawn.ttl, sent + self._lease(), self.host.machine_clock.now
+                response.session, self._drawn.ttl, sent + self._lease(), self.host.machine_clock.now
             )
             for number in range(self._drawn.clients):
                 self.member.nursery.start_soon(self._client, number, session)
@@ -166,9 +166,9 @@ class Agent:
 
     def relies_on(self, name: str) -> bool:
         """Return whether a client of this process would use the lock `name` at this instant."""
-        return name in self.held and self.is_sure()
+        return name in self.held and self.has_valid_lease()
 
-    def is_sure(self) -> bool:
+    def has_valid_lease(self) -> bool:
         return not self.session.lost and not self.host.gate.paused
 
     # Clients.
@@ -218,10 +218,10 @@ class Agent:
         self.host.clock.call_at(self._now() + self._timeout, granted.resume)
         acquire = encode(AcquireLock(NAMESPACE, name, owner, waits))
         result = await self._do(Kind.ACQUIRE, client, name, sync.NUMBER, acquire)
-        answer = None if result is None else LockMachine.decode_result(result)
-        if isinstance(answer, LockAcquired):
-            granted.resume(answer.token)
-        is_open = answer is None or isinstance(answer, LockAcquired | LockQueued)
+        response = None if result is None else LockMachine.decode_result(result)
+        if isinstance(response, LockAcquired):
+            granted.resume(response.token)
+        is_open = response is None or isinstance(response, LockAcquired | LockQueued)
         token = await granted if is_open else None
         del self._waiting[name, owner]
         if session.lost or not is_open:
@@ -326,9 +326,9 @@ class Agent:
             return
         if session in self.member.machines.sessions():
             self._heard[session] = max(self._heard.get(session, -inf), arrived)
-            self._send(sender, KeepAliveAnswer(session, message.sent))
+            self._send(sender, KeepAliveAck(session, message.sent))
 
-    def _send(self, to: NodeId, message: KeepAlive | KeepAliveAnswer) -> None:
+    def _send(self, to: NodeId, message: KeepAlive | KeepAliveAck) -> None:
         if to == self.host.id:
             self.receive(encode(message), to)
         else:

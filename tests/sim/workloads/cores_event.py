@@ -29,17 +29,17 @@ from microos.raft.machine import CommandRejected
 from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
-from tests.sim.swarm import Events
+from tests.sim.swarm import EventWorkloadConfig
 from tests.sim.workloads.cores_config import Agent
 from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
 
-STEP = 20 * MILLISECOND
+POLL_INTERVAL = 20 * MILLISECOND
 """Poll interval for the log and the partitions, in nanoseconds."""
 
-PAUSE = 100 * MILLISECOND
+RETRY_DELAY = 100 * MILLISECOND
 """Nanoseconds before a command with an unknown outcome is retried."""
 
-REPORT_INTERVAL = 0.1
+COMMIT_INTERVAL = 0.1
 """Seconds between offset commits, unless another consumer is waiting for one."""
 
 PARALLEL = 4
@@ -59,7 +59,12 @@ class EventUsers:
     """
 
     def __init__(
-        self, layer: Layer, events: Events, agent: Agent, checker: EventChecker, shelf: EventMachine
+        self,
+        layer: Layer,
+        events: EventWorkloadConfig,
+        agent: Agent,
+        checker: EventChecker,
+        archive: EventMachine,
     ) -> None:
         self.events = events
         self.agent = agent
@@ -67,7 +72,7 @@ class EventUsers:
         self.host = agent.host
         self.tail_ns = layer.config.tail_ns
         self.sim = layer.sim
-        self._shelf = shelf
+        self._archive = archive
         self._stop = layer.stop_ns
         self._chance = self.host.random("events")
         self.nursery = agent.member.nursery
@@ -94,9 +99,9 @@ class EventUsers:
     async def publish(self, record: EventRecord) -> None:
         """Publish an event, retrying until the outcome is known."""
         data = await self.submit(machine.NUMBER, encode(PublishEvents((encode(record),))))
-        answer = machine.EventMachine.decode_result(data)
-        if isinstance(answer, PublishResult):
-            self.checker.acknowledged(record.topic, record.id, answer.positions[0])
+        response = machine.EventMachine.decode_result(data)
+        if isinstance(response, PublishResult):
+            self.checker.acknowledged(record.topic, record.id, response.positions[0])
 
     async def submit(self, number: int, command: bytes) -> bytes:
         """Commit a command, retrying in a later session if necessary."""
@@ -104,7 +109,7 @@ class EventUsers:
             try:
                 return await self.agent.submit(number, command)
             except UncertainError:
-                await self.host.wait(PAUSE)
+                await self.host.wait(RETRY_DELAY)
 
     async def _wait(self, mean_ns: int) -> None:
         await self.host.wait(1 + exponential(self._chance.getrandbits(64), mean_ns))
@@ -115,19 +120,19 @@ class EventUsers:
         """Join the consumer group, and rejoin after leaving or losing the session."""
         for number in count(1):
             while self.agent.session.lost:
-                await self.host.wait(PAUSE)
+                await self.host.wait(RETRY_DELAY)
             leave_at: float = self.sim.now + exponential(self._chance.getrandbits(64), STAY)
             if leave_at >= self.tail_ns:
                 leave_at = inf
-            await GroupMember(self, self.agent.session, number, leave_at).run()
+            await Consumer(self, self.agent.session, number, leave_at).run()
 
     def load(self, closed: ClosedChunk) -> EventChunk | None:
         """Return a closed chunk from this member's memory, or from the archive."""
         own = self.agent.member.events.chunk_in_memory(closed)
-        return own or self._shelf.chunk_in_memory(closed)
+        return own or self._archive.chunk_in_memory(closed)
 
 
-class GroupMember:
+class Consumer:
     """A consumer, for the duration of one session.
 
     Args:
@@ -151,7 +156,7 @@ class GroupMember:
         self._is_reporting = False
         self._report_at = 0.0
 
-    def is_sure(self) -> bool:
+    def has_valid_lease(self) -> bool:
         """Return whether the process is running and its session is valid."""
         runs = self._host.is_running(self._boot) and not self._host.gate.paused
         return runs and not self._session.peek_lost()
@@ -172,7 +177,7 @@ class GroupMember:
                 self._core.is_urgent or (self._core.has_progress and self._now() >= self._report_at)
             ):
                 self._users.nursery.start_soon(self._report)
-            await self._host.wait(STEP)
+            await self._host.wait(POLL_INTERVAL)
 
     def _follow(self, *, is_leaving: bool) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
@@ -207,7 +212,7 @@ class GroupMember:
         if isinstance(await self._submit(report), CommandRejected):
             self._session.end("revoked")
         self._core.committed()
-        self._is_reporting, self._report_at = False, self._now() + REPORT_INTERVAL
+        self._is_reporting, self._report_at = False, self._now() + COMMIT_INTERVAL
 
     async def _submit(
         self, command: Command
@@ -218,7 +223,7 @@ class GroupMember:
                 data = await self._users.agent.submit(group_machine.NUMBER, encode(command))
                 return group_machine.GroupMachine.decode_result(data)
             except UncertainError:
-                await self._host.wait(PAUSE)
+                await self._host.wait(RETRY_DELAY)
         return None
 
     async def _process(self, item: EventDelivery | DeadLetter) -> None:

@@ -24,7 +24,7 @@ from microos.testing._sim.simulation import SECOND
 from tests.sim.host import Host, node_id, node_name
 from tests.sim.layer import Layer
 from tests.sim.store_driver import HeapStoreDriver
-from tests.sim.swarm import Store
+from tests.sim.swarm import StoreWorkloadConfig
 from tests.sim.workloads.store import StoreUsers
 from tests.sim.workloads.store_history import (
     SUFFICIENT_TIMEOUT,
@@ -52,7 +52,12 @@ class StoreWorkload(StoreUsers):
     """The simulated users of one process."""
 
     def __init__(
-        self, layer: Layer, store: Store, host: Host, driver: HeapStoreDriver, calls: CallDriver
+        self,
+        layer: Layer,
+        store: StoreWorkloadConfig,
+        host: Host,
+        driver: HeapStoreDriver,
+        calls: CallDriver,
     ) -> None:
         super().__init__(layer, store, f"{host.name}.{host.boot}", host.random("customers"))
         self._host = host
@@ -140,13 +145,13 @@ class StoreWorkload(StoreUsers):
 
     def _record_result(self, operation: KvOperation, result: object) -> None:
         if isinstance(result, int):
-            operation.version = operation.shown = result
+            operation.version = operation.visible_version = result
             return
         assert result is None or isinstance(result, bytes)
         operation.version = version_to_int(version_of(result))
-        operation.shown = version_to_int(visible_version_of(result))
-        operation.is_gone = result is None or is_tombstone(result)
-        if result is not None and not operation.is_gone:
+        operation.visible_version = version_to_int(visible_version_of(result))
+        operation.is_absent = result is None or is_tombstone(result)
+        if result is not None and not operation.is_absent:
             operation.found = int(msgspec.msgpack.decode(value_of(result)))
 
     # Calls.

@@ -45,7 +45,7 @@ class Operation(msgspec.Struct):
     token: int = 0
 
 
-class Holding(msgspec.Struct):
+class HeldLock(msgspec.Struct):
     """A running `async with node.sync.lock(...)` block."""
 
     client: str
@@ -63,7 +63,7 @@ class Users:
     """
 
     def __init__(
-        self, layer: Layer, node: Node, process: SimulatedProcess, holdings: dict[int, Holding]
+        self, layer: Layer, node: Node, process: SimulatedProcess, holdings: dict[int, HeldLock]
     ) -> None:
         self._node = node
         self._process = process
@@ -141,7 +141,7 @@ class Users:
                 number = len(self._history)
                 while number in self._holdings:
                     number += 1
-                self._holdings[number] = Holding(client, name, lease, self._process, limit)
+                self._holdings[number] = HeldLock(client, name, lease, self._process, limit)
                 try:
                     await self._think()
                 finally:

@@ -23,7 +23,7 @@ KEYS = ("a", "b", "c")
 TTL = 0.5
 """TTL of the expiring keys, in seconds."""
 
-TTL_SHARE = 0.8
+TTL_FRACTION = 0.8
 """The fraction of its TTL before which no key may expire, allowing for clock drift."""
 
 THINK = 0.4
@@ -84,7 +84,7 @@ class DurableHistory:
                 case "put":
                     self._saw(await bucket.put(key, value, timeout=timeout), value)
                 case "expiring":
-                    earliest = begun + TTL * TTL_SHARE * SECOND
+                    earliest = begun + TTL * TTL_FRACTION * SECOND
                     steps.append(Step(begun=earliest, requires=value, leaves=None, repeats=True))
                     await bucket.put_many({key: value}, ttl=TTL, timeout=timeout)
                 case "delete":

@@ -21,10 +21,10 @@ from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
-from tests.sim.swarm import Events
+from tests.sim.swarm import EventWorkloadConfig
 from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
 
-PAUSE = 0.1
+RETRY_DELAY = 0.1
 """Seconds before a failed operation is retried."""
 
 SLOW_EVERY = 7
@@ -46,7 +46,7 @@ class Owner:
         self._process = process
         self._session = session
 
-    def is_sure(self) -> bool:
+    def has_valid_lease(self) -> bool:
         """Return whether the process is running and its session can't have expired yet."""
         gate = self._process.gate
         is_valid = self._session is not None and self._process.clock.now() < self._session.deadline
@@ -63,7 +63,7 @@ class EventUsers:
     def __init__(
         self,
         layer: Layer,
-        events: Events,
+        events: EventWorkloadConfig,
         process: ApplicationProcess,
         checker: EventChecker,
         end: Callable[[], None],
@@ -131,7 +131,7 @@ class EventUsers:
                 await act()
                 return
             except MicroosError:
-                await self._sleep(PAUSE)
+                await self._sleep(RETRY_DELAY)
 
     async def _sleep(self, seconds: float) -> None:
         await self._process.clock.sleep_until(self._process.clock.now() + seconds)

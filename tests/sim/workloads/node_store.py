@@ -27,7 +27,7 @@ from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.sim.checkers.calls import CallChecker
 from tests.sim.layer import Layer
-from tests.sim.swarm import Store
+from tests.sim.swarm import StoreWorkloadConfig
 from tests.sim.workloads.store import StoreUsers
 from tests.sim.workloads.store_history import (
     BUCKET,
@@ -46,11 +46,11 @@ LOOK = remote("shop.look", returns=list[int], idempotent=True)
 REFUSE = remote("shop.refuse", returns=int, idempotent=False)
 
 
-class Refused(Exception):
+class DeliberateError(Exception):
     """Raised by `shop.refuse`."""
 
 
-def service_of(process: SimulatedProcess, number: int, judge: CallChecker) -> Service:
+def service_of(process: SimulatedProcess, number: int, checker: CallChecker) -> Service:
     """Return the service of one process.
 
     Args:
@@ -60,22 +60,22 @@ def service_of(process: SimulatedProcess, number: int, judge: CallChecker) -> Se
 
     @shop.rpc
     async def echo(call: int) -> list[int]:
-        judge.handled(call, "")
+        checker.handled(call, "")
         return [call, number]
 
     @shop.rpc(idempotent=True)
     async def look(call: int) -> list[int]:
-        judge.handled(call, "")
+        checker.handled(call, "")
         return [call, number]
 
     @shop.rpc
     async def refuse(call: int) -> int:
-        judge.handled(call, "")
-        raise Refused(f"call {call}")
+        checker.handled(call, "")
+        raise DeliberateError(f"call {call}")
 
     @shop.rpc
     async def slow(call: int, wait_ms: int) -> list[int]:
-        judge.handled(call, "")
+        checker.handled(call, "")
         await process.clock.sleep_until(process.clock.now() + wait_ms / 1000.0)
         return [call, number]
 
@@ -85,7 +85,9 @@ def service_of(process: SimulatedProcess, number: int, judge: CallChecker) -> Se
 class StoreWorkload(StoreUsers):
     """The simulated users of one node."""
 
-    def __init__(self, layer: Layer, store: Store, node: Node, process: SimulatedProcess) -> None:
+    def __init__(
+        self, layer: Layer, store: StoreWorkloadConfig, node: Node, process: SimulatedProcess
+    ) -> None:
         super().__init__(layer, store, f"{process.name}.{process.boot}", process.random("visitors"))
         self._node = node
         self._clock = process.clock
@@ -129,7 +131,7 @@ class StoreWorkload(StoreUsers):
         match operation.kind:
             case "get":
                 item = await bucket.read(key, consistency=level, timeout=timeout)  # type: ignore[arg-type]
-                operation.is_gone = item is None
+                operation.is_absent = item is None
                 if item is not None:
                     operation.version, operation.found = item.version, item.value
             case "put":
@@ -148,7 +150,7 @@ class StoreWorkload(StoreUsers):
                     consistency=level,  # type: ignore[arg-type]
                     timeout=timeout,
                 )
-        operation.shown = operation.version
+        operation.visible_version = operation.version
 
     async def _act_on_many(self, operation: KvOperation) -> None:
         """Like `_act`, but using `get_many` and `put_many`."""
@@ -159,19 +161,21 @@ class StoreWorkload(StoreUsers):
             written = await bucket.put_many(
                 {key: operation.number}, ttl=ttl, consistency=level, timeout=timeout
             )
-            operation.version = operation.shown = written[key]
+            operation.version = operation.visible_version = written[key]
             return
         begun = self._clock.now()
         found = (await bucket.get_many([key], consistency=level, timeout=timeout)).get(key)
         writer = None if found is None else self._kv.history[found]
-        if writer is not None and not writer.shown:
+        if writer is not None and not writer.visible_version:
             # The write has not returned, so its version is unknown.
             operation.timeout = max(0.01, timeout - (self._clock.now() - begun))
             await self._act(operation)
             operation.timeout = timeout
             return
-        operation.found, operation.is_gone = found, found is None
-        operation.version = operation.shown = 0 if writer is None else writer.shown
+        operation.found, operation.is_absent = found, found is None
+        operation.version = operation.visible_version = (
+            0 if writer is None else writer.visible_version
+        )
 
     async def _scan(self) -> None:
         """Check that a scan yields each key once, in order, with a value that was written to it."""
@@ -199,19 +203,19 @@ class StoreWorkload(StoreUsers):
         timeout = self._chance.choice((0.1, SUFFICIENT_TIMEOUT, 2.0))
         operation = CallOperation(0, self._process, "", self._sim.now, timeout)
         self._call_checker.began(operation)
-        number, answer = operation.number, None
+        number, response = operation.number, None
         try:
             match self._chance.randrange(4):
                 case 0:
                     wait = int(timeout * 1500.0 * self._chance.random())
-                    answer = await self._node.call(SLOW, number, wait, timeout=timeout)
+                    response = await self._node.call(SLOW, number, wait, timeout=timeout)
                 case 1:
                     await self._node.call(REFUSE, number, timeout=timeout)
                 case 2:
                     operation.begun_max = Retry().attempts
-                    answer = await self._node.call(LOOK, number, timeout=timeout)
+                    response = await self._node.call(LOOK, number, timeout=timeout)
                 case _:
-                    answer = await self._node.call(ECHO, number, timeout=timeout)
+                    response = await self._node.call(ECHO, number, timeout=timeout)
             operation.outcome = "ok"
         except RemoteError as error:
             operation.outcome = "rejected"
@@ -220,7 +224,7 @@ class StoreWorkload(StoreUsers):
         except MicroosError as error:
             operation.outcome = outcome_of(error)
             operation.error = f"{type(error).__name__}: {error}"
-        self._call_checker.ended(operation, None if answer is None else (answer[0], ""))
+        self._call_checker.ended(operation, None if response is None else (response[0], ""))
 
     async def _think(self, mean_ns: int) -> None:
         delay = self._pause(max(mean_ns, THINK_MIN)) / SECOND

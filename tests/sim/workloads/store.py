@@ -14,7 +14,7 @@ from random import Random
 from microos.errors import MicroosError
 from microos.testing._sim.simulation import exponential
 from tests.sim.layer import Layer
-from tests.sim.swarm import Store
+from tests.sim.swarm import StoreWorkloadConfig
 from tests.sim.workloads.store_history import SUFFICIENT_TIMEOUT, KvOperation
 
 
@@ -26,7 +26,9 @@ class StoreUsers:
         chance: The source of all random decisions.
     """
 
-    def __init__(self, layer: Layer, store: Store, process: str, chance: Random) -> None:
+    def __init__(
+        self, layer: Layer, store: StoreWorkloadConfig, process: str, chance: Random
+    ) -> None:
         assert layer.kv is not None
         self._sim = layer.sim
         self._kv = layer.kv
@@ -62,12 +64,12 @@ class StoreUsers:
         """Record the end of an operation, and the version that it read or wrote."""
         if error is None:
             operation.outcome = "ok"
-            gone = operation.is_gone or operation.kind == "delete"
-            self._known[operation.key] = 0 if gone else operation.shown
+            gone = operation.is_absent or operation.kind == "delete"
+            self._known[operation.key] = 0 if gone else operation.visible_version
         else:
             operation.fail(error)
             if operation.outcome == "conflict":
-                self._known[operation.key] = operation.shown
+                self._known[operation.key] = operation.visible_version
         self._kv.ended(operation)
 
     def _pause(self, mean_ns: int) -> int:

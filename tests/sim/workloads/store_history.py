@@ -11,7 +11,7 @@ import msgspec
 from microos.errors import ConflictError, MicroosError, UnavailableError
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
-from tests.sim.swarm import Store
+from tests.sim.swarm import StoreWorkloadConfig
 
 BUCKET = "sim"
 
@@ -48,11 +48,11 @@ class KvOperation(msgspec.Struct):
     error: str = ""
     version: int = 0
     """The internal version written or read, which orders replicas, or 0 if there is none."""
-    shown: int = 0
+    visible_version: int = 0
     """The version that the user sees."""
     found: int | None = None
     """For reads, the number of the operation that wrote the value."""
-    is_gone: bool = False
+    is_absent: bool = False
     """For reads, whether the key was absent or had a tombstone."""
 
     @property
@@ -65,7 +65,7 @@ class KvOperation(msgspec.Struct):
         if isinstance(error, ConflictError):
             found = error.facts.get("version", 0)
             assert isinstance(found, int)
-            self.shown = found
+            self.visible_version = found
 
 
 class CallOperation(msgspec.Struct):
@@ -101,6 +101,6 @@ def place_of(key: bytes) -> tuple[int, bytes]:
     return slot_of(seed_of(BUCKET), key), name_of(BUCKET, key)
 
 
-def keys_of(store: Store) -> list[bytes]:
+def keys_of(store: StoreWorkloadConfig) -> list[bytes]:
     """Return all keys that the workload of a run uses."""
     return [b"%c%d" % (kind, n) for kind in b"pao" for n in range(store.keys)]
