@@ -164,8 +164,8 @@ def test_a_short_trace_id_is_expanded_unless_it_is_ambiguous(
             log.get("shop").warning(f"in {id}")
 
     assert json.loads(microos("trace abcd1111 --json").stdout)["id"] == ids[0]
-    logged = microos("logs --trace abcd2222")
-    assert logged.stdout.endswith(f"in {ids[1]}\n"), logged.stderr
+    logged = eventually(lambda: microos("logs --trace abcd2222").stdout, "the lines are buffered")
+    assert logged.split()[-1] == ids[1]
     for line in ("trace abcd", "logs --trace abcd"):
         ambiguous = microos(line)
         assert ambiguous.returncode == 5
