@@ -57,7 +57,7 @@ class MemberState(IntEnum):
 
     Example:
         >>> from microos.discovery import MemberState
-        >>> [member.state is MemberState.ALIVE for member in node.discovery.members()]
+        >>> [member.state is MemberState.ALIVE for member in node.members()]
         [True]
     """
 
@@ -88,7 +88,7 @@ class GossipMember(msgspec.Struct, frozen=True):
     """An immutable snapshot of one member, as this node sees it.
 
     Example:
-        >>> (member,) = node.discovery.members()
+        >>> (member,) = node.members()
         >>> member.name == node.name, member.state.name
         (True, 'ALIVE')
     """

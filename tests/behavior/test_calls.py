@@ -128,8 +128,8 @@ async def test_handler_middleware_preserves_the_calling_node(app: App) -> None:
     async def passthrough(call: Any, proceed: Any) -> Any:
         return await proceed(call)
 
-    async with app.open(shop, middleware=[passthrough]) as node:
-        assert await node.call(calling_node) == node.statistics().node
+    node = await app.open(shop, middleware=[passthrough])
+    assert await node.call(calling_node) == node.statistics().node
 
 
 async def test_middleware_can_raise_respond_and_change_metadata(app: App) -> None:
