@@ -59,7 +59,7 @@ TARGETS: Sequence[Callable[[int], object]] = (
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz")
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, help="repeat only this seed")
+    parser.add_argument("--seed", type=int, help="run only this seed")
     options = parser.parse_args()
     signal.signal(signal.SIGALRM, _stuck)
     end = time.monotonic() + 60.0 * options.minutes
@@ -71,7 +71,7 @@ def main() -> int:
             TARGETS[seed % len(TARGETS)](seed)
         except Exception:
             traceback.print_exc()
-            print(f"seed {seed} failed; repeat it with: python -m tests.fuzz --seed {seed}")
+            print(f"seed {seed} failed; reproduce it with: python -m tests.fuzz --seed {seed}")
             return 1
         count, seed = count + 1, seed + 1
         if options.seed is not None or time.monotonic() >= end:
@@ -80,7 +80,7 @@ def main() -> int:
 
 
 def _stuck(*_: object) -> None:
-    raise TimeoutError(f"expected an end within {LIMIT} s")
+    raise TimeoutError(f"the seed did not finish within {LIMIT} s")
 
 
 if __name__ == "__main__":

@@ -24,9 +24,9 @@ nft 'table bridge trial {
 
 def reason_to_skip() -> str:
     """Return why this machine cannot run the test, or an empty string if it can."""
-    for program in REQUIRED_TOOLS:
-        if shutil.which(program) is None:
-            return f"{program} is not installed"
+    for tool in REQUIRED_TOOLS:
+        if shutil.which(tool) is None:
+            return f"{tool} is not installed"
     tried = subprocess.run(
         [*_unshare(), "sh", "-c", TRIAL], text=True, capture_output=True, check=False
     )

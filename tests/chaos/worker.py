@@ -1,9 +1,10 @@
 """A process that runs a node and its workload, under trio or asyncio.
 
-    python -m tests.chaos.worker START
+    python -m tests.chaos.worker CONFIG
 
-START is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Commands arrive on standard input.
-All but `write` are followed by DEADLINE and MORE, and print one line, which is empty on success:
+CONFIG is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Commands arrive on
+standard input. All but `write` take the arguments DEADLINE and MORE, and print one line, which is
+empty on success:
 
     ready     wait until the readiness probe passes
     check     print the operations that fail at DEADLINE, or the replicas missing MORE seconds later

@@ -14,7 +14,7 @@ from tests.sim.echo import EchoSimulation
 ROOT = Path(__file__).parents[2]
 
 # Not `-m`: it would change the module name to `__main__` in the task names of the trace.
-PROGRAM = (
+SCRIPT = (
     "import sys; from tests.sim.echo import EchoSimulation; "
     "print(EchoSimulation(int(sys.argv[1])).run())"
 )
@@ -22,7 +22,7 @@ PROGRAM = (
 
 def hash_in_fresh_process(seed: int, hash_seed: str) -> str:
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, str(seed)],
+        [sys.executable, "-c", SCRIPT, str(seed)],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
