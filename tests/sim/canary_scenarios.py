@@ -656,7 +656,7 @@ class _StaleOwners(_Staged):
     next     c d e                                     └─ a b: still on the old ring, serve reads
     """
 
-    gone: tuple[int, int] = (0, 0)
+    removed: tuple[int, int] = (0, 0)
     until_ns = 0
     slot = place_of(b"p0")[0]
 
@@ -664,10 +664,10 @@ class _StaleOwners(_Staged):
         if self._has_converged(leader):
             owners = _numbers(self._ring.state.current[self.slot])
             a, b = [n for n in owners if n != leader][:2]
-            self.gone, self.act = (a, b), 1
+            self.removed, self.act = (a, b), 1
 
     def _act1(self, leader: int) -> None:
-        left = [n for n in self.gone if n in self._inside(leader)]
+        left = [n for n in self.removed if n in self._inside(leader)]
         if left and leader not in left:
             self._propose(leader, ConfigurationChange(remove=(node_id(left[0]),)))
         elif not left:
@@ -676,14 +676,14 @@ class _StaleOwners(_Staged):
     def _act2(self, leader: int) -> None:
         """Wait until the slot is joint and its next replica set excludes both nodes."""
         after = _numbers(self._ring.state.next[self.slot])
-        if after and not {*self.gone} & {*after}:
+        if after and not {*self.removed} & {*after}:
             self.act = 3
 
     def _committed(self, entry: RaftEntry, done: ApplyResult) -> None:
         super()._committed(entry, done)
         if self.act == 3 and not self._ring.state.next[self.slot]:
             self.sim.sometimes("staged")
-            what: dict[str, int | list[int]] = {"side": [*self.gone], "for_ns": SECOND}
+            what: dict[str, int | list[int]] = {"side": [*self.removed], "for_ns": SECOND}
             self.plan([Fault(self.sim.now, "partition", what)])
             self.until_ns, self.act = self.sim.now + 3 * SECOND // 2, 4
 
@@ -693,7 +693,7 @@ class _StaleOwners(_Staged):
     def _act4(self, leader: int) -> None:
         """Add both as voters again, then start over."""
         if self.sim.now > self.until_ns:
-            back = tuple(node_id(n) for n in self.gone if n not in self._inside(leader))
+            back = tuple(node_id(n) for n in self.removed if n not in self._inside(leader))
             if back:
                 self._propose(leader, ConfigurationChange(add_voters=back))
             else:

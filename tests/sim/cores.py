@@ -71,7 +71,7 @@ class CoresSimulation(Layer):
         self._gossips: list[SimGossipDriver | None] = [None] * host_count
         self._gossip = GossipChecker(self.sim, self._running_gossip)
         self._membership = MembershipChecker(self.sim, config.gossip.reconnect_timeout)
-        self._gone: list[NodeId] = []
+        self._departed: list[NodeId] = []
         self._leaving: dict[int, Index] = {}
         """For each leaving node, the index of the entry that removes it."""
         self._left: dict[int, None] = {}
@@ -135,14 +135,14 @@ class CoresSimulation(Layer):
     def _settle(self) -> None:
         self._settled = self._checker.last_index
 
-    def _calm(self) -> None:
-        super()._calm()
+    def _enter_quiet_tail(self) -> None:
+        super()._enter_quiet_tail()
         self._expect(ELECTED_WITHIN, self._one_leader)
         self._expect(SERVED_WITHIN, self._served)
         if self.config.members > self.config.nodes:
             # Permanently kill a member outside the Raft group. All others must detect it.
             last = len(self.machines) - 1
-            self._gone.append(self.machines[last].id)
+            self._departed.append(self.machines[last].id)
             self.crash(last, silent=True)
         self._gossip.settled_ns = self.sim.now + self._longest_suspicion()
 
@@ -195,7 +195,7 @@ class CoresSimulation(Layer):
             [session for session, info in oracle.sessions().items() if info.node_id not in members]
         )
         if self.config.members:
-            self._gossip.final(self._gone)
+            self._gossip.final(self._departed)
         voters = self._checker.oracle.configuration.voters
         self._final_calls()
         for number, member in enumerate(self._members):
@@ -473,14 +473,14 @@ class CoresSimulation(Layer):
         candidates = [node_id(n) for n in range(self.config.nodes) if n not in self._leaving]
         outside = [node for node in candidates if node not in voters]
         inside = sorted(voters)
-        gone = inside[number % len(inside)]
-        come = outside[number // 16 % len(outside)] if outside else None
-        change = ConfigurationChange(add_learners=(gone,))
-        if come is not None:
+        demoted = inside[number % len(inside)]
+        joining = outside[number // 16 % len(outside)] if outside else None
+        change = ConfigurationChange(add_learners=(demoted,))
+        if joining is not None:
             choices = (
-                ConfigurationChange(add_voters=(come,)),
-                ConfigurationChange(add_voters=(come,), add_learners=(gone,)),
-                ConfigurationChange(add_learners=(come,)),
+                ConfigurationChange(add_voters=(joining,)),
+                ConfigurationChange(add_voters=(joining,), add_learners=(demoted,)),
+                ConfigurationChange(add_learners=(joining,)),
                 ConfigurationChange(add_voters=tuple(outside)),
             )
             change = choices[number // 256 % len(choices)]
@@ -504,6 +504,6 @@ class CoresSimulation(Layer):
             return
         if member.host.id not in member.machines.configuration.members():
             self._left[number] = None
-            self._gone.append(member.host.id)
+            self._departed.append(member.host.id)
             self.sim.sometimes("raft.decommissioned")
             self.sim.after(0, lambda: self.crash(number, silent=False))

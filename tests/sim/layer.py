@@ -71,7 +71,7 @@ class Layer:
     def _schedule(self) -> None:
         """Schedule the planned faults and the start of the quiet tail."""
         self.plan(self._plan)
-        self.sim.at(self.config.tail_ns, self._calm, FAULT)
+        self.sim.at(self.config.tail_ns, self._enter_quiet_tail, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
         self.sim.at(self.config.end_ns - travel, self._settle)
 
@@ -91,7 +91,7 @@ class Layer:
         self.sim.sometimes(f"{source}.{kind}")
         self.sim.trace("note", machine.name, f"{source}.{kind}")
 
-    def _calm(self) -> None:
+    def _enter_quiet_tail(self) -> None:
         """Enter the quiet tail: clear all faults and start all nodes."""
         timeout = int(self.config.raft.election_timeout_max * SECOND)
         self.network.calm(tail_fault_profile(timeout))

@@ -137,12 +137,12 @@ class NodesSimulation(Layer):
     def _nodes(self) -> list[Node]:
         return [machine.node for machine in self.machines if machine.node is not None]
 
-    def _calm(self) -> None:
+    def _enter_quiet_tail(self) -> None:
         for machine in self.machines:
             if machine.end_requested.is_set():
                 self.crash(machine.number, silent=False)  # It would leave during the tail.
         self._hub.rejected.clear()
-        super()._calm()
+        super()._enter_quiet_tail()
 
     def _check(self) -> None:
         """Check the invariants of every core."""

@@ -31,8 +31,8 @@ class StreamsSimulation(NodesSimulation):
     def _settings(self, machine: Member) -> Settings:
         return super()._settings(machine).replace(ring={"participate": False})
 
-    def _calm(self) -> None:
-        super()._calm()
+    def _enter_quiet_tail(self) -> None:
+        super()._enter_quiet_tail()
         self._streams.since_ns = self.stop_ns - SERVED_AT_THE_END
 
     def _final(self) -> None:

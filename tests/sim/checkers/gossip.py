@@ -54,7 +54,7 @@ class GossipChecker:
                     self._fail("incarnation_fell", f"{gossip.host.name}: {before}, now {member}")
                 self._known[key] = member.incarnation
 
-    def final(self, gone: Sequence[NodeId]) -> None:
+    def final(self, crashed: Sequence[NodeId]) -> None:
         """Check that all member tables are correct.
 
         Args:
@@ -65,7 +65,7 @@ class GossipChecker:
         for gossip in gossips:
             gossip.gossip.check()
             seen = {m.node_id: m for m in gossip.gossip.members()}
-            for node in gone:
+            for node in crashed:
                 if node in seen and seen[node].state in (MemberState.ALIVE, MemberState.SUSPECT):
                     detail = f"{gossip.host.name} has {seen[node]}"
                     self._fail("completeness", detail, kind="liveness")

@@ -75,7 +75,7 @@ class KvChecker:
         self._operations: dict[bytes, list[KvOperation]] = {key: [] for key in keys}
         self.state = RingState()
         """The committed state of the ring."""
-        self._gone: dict[ReplicaOwner, int] = {}
+        self._departed: dict[ReplicaOwner, int] = {}
         """Owners whose process has exited, with the exit time in nanoseconds."""
         self._epochs: dict[int, int] = {}
         """The commit time of each ring epoch, in nanoseconds."""
@@ -120,7 +120,7 @@ class KvChecker:
             self._fail("settled_early", f"slot {slot}: the replicas on {partial} are not in sync")
 
     def crashed(self, owner: ReplicaOwner) -> None:
-        self._gone[owner] = self._sim.now
+        self._departed[owner] = self._sim.now
         self._find_losses()
 
     def _check_reported_replication(self) -> None:
@@ -139,7 +139,7 @@ class KvChecker:
             for owner in core.ring.holdings:
                 other = cores.get(owner)
                 if other is None:
-                    missing = self._gone.get(owner, 0) < self._epochs[epoch]
+                    missing = self._departed.get(owner, 0) < self._epochs[epoch]
                 else:
                     missing = other.ring.number <= epoch and other.in_sync_epoch < epoch
                 if missing:
@@ -150,7 +150,7 @@ class KvChecker:
     def _find_losses(self) -> None:
         for slot in self._slots:
             row = self.state.current[slot]
-            lost = bool(row) and sum(o in self._gone for o in row) >= quorum_size(len(row))
+            lost = bool(row) and sum(o in self._departed for o in row) >= quorum_size(len(row))
             if lost:
                 self._lost_until[slot] = inf
                 for key in self._keys:

@@ -230,9 +230,9 @@ class NodesChecker(LogChecker):
         covered = 0 if found.mark is None else found.mark.index
         terms = {entry.index: entry.term for entry in found.entries}
         for index in range(max(covered + 1, raft.log.first_index), raft.log.stable + 1):
-            promised = raft.log.term(Index(index))
-            if terms.get(Index(index)) != promised:
-                detail = f"{name} has {terms.get(Index(index))} at {index}, expected {promised}"
+            expected = raft.log.term(Index(index))
+            if terms.get(Index(index)) != expected:
+                detail = f"{name} has {terms.get(Index(index))} at {index}, expected {expected}"
                 self._fail("safety", "storage.entry_lost", detail)
                 return
         if covered < raft.log.first_index - 1:

@@ -204,11 +204,11 @@ class RaftChecker(LogChecker):
                     f"{host.name} recovered {terms.get(Index(index))} at {index}, "
                     f"expected {durable.term(index)}",
                 )
-        hard, promised = found.hard_state, durable.hard
-        if hard.term < promised.term:
-            self._fail("vote_lost", f"{host.name} recovered {hard}, expected {promised}")
-        if hard.term == promised.term and promised.vote not in ("", hard.vote):
-            self._fail("vote_changed", f"{host.name} recovered {hard}, expected {promised}")
+        hard, expected = found.hard_state, durable.hard
+        if hard.term < expected.term:
+            self._fail("vote_lost", f"{host.name} recovered {hard}, expected {expected}")
+        if hard.term == expected.term and expected.vote not in ("", hard.vote):
+            self._fail("vote_changed", f"{host.name} recovered {hard}, expected {expected}")
         # The recovered state is the durable state from now on. A term that was never reported
         # durable may be lost.
         self._terms[host.id] = hard.term

@@ -182,23 +182,23 @@ class StoreWorkload(StoreUsers):
 
     def _call_ended(self, operation: CallOperation, outcome: Outcome) -> None:
         assert operation.ended_ns is None
-        answer: tuple[int, str] | None = None
+        response: tuple[int, str] | None = None
         if isinstance(outcome, MicroosError):
             operation.outcome = outcome_of(outcome)
         else:
             operation.outcome = "ok"
             number, callee, _ = msgspec.msgpack.decode(outcome.body)
-            answer = number, callee
-        self._call_checker.ended(operation, answer)
+            response = number, callee
+        self._call_checker.ended(operation, response)
 
-    def _echo(self, body: bytes, sender: NodeId, answer: DeferredResponder) -> bytes | None:
+    def _echo(self, body: bytes, sender: NodeId, response: DeferredResponder) -> bytes | None:
         """Respond with the call number and this node's name after the requested delay."""
         request = _decode_request(body)
         self._call_checker.handled(request.number, self._host.name)
         reply = encode((request.number, self._host.name, request.padding))
         if not request.wait_ns:
             return reply
-        self._later(request.wait_ns, lambda: answer(reply))
+        self._later(request.wait_ns, lambda: response(reply))
         return None
 
     def _later(self, delay: int, fn: Callable[[], None]) -> None:

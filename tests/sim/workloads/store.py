@@ -64,8 +64,8 @@ class StoreUsers:
         """Record the end of an operation, and the version that it read or wrote."""
         if error is None:
             operation.outcome = "ok"
-            gone = operation.is_absent or operation.kind == "delete"
-            self._known[operation.key] = 0 if gone else operation.visible_version
+            is_absent = operation.is_absent or operation.kind == "delete"
+            self._known[operation.key] = 0 if is_absent else operation.visible_version
         else:
             operation.fail(error)
             if operation.outcome == "conflict":
