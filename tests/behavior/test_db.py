@@ -80,6 +80,9 @@ async def test_a_record_of_another_type_does_not_hide_the_others(app: App) -> No
 async def test_invalid_arguments_of_serve_are_rejected(app: App) -> None:
     db = (await app.open()).db
 
-    for name, threads, problem in (("my.shop", 1, "hyphens"), ("shop", 0, "threads must be 1")):
+    for name, threads, problem in (
+        ("my.shop", 1, "hyphens"),
+        ("shop", 0, "threads must be at least 1"),
+    ):
         with pytest.raises(ValueError, match=problem):
             await db.serve(name, "sqlite://", threads=threads)

@@ -62,7 +62,7 @@ async def test_a_subscription_receives_messages_during_its_block(app: App) -> No
 async def test_a_misused_subscription_fails_and_spoils_no_other(app: App) -> None:
     node = await app.open()
 
-    with pytest.raises(ValueError, match=r"has 1\.\.64 topics, .* found 65"):
+    with pytest.raises(ValueError, match=r"expected 1 to 64 topic patterns, .* got 65"):
         node.subscribe(*map(str, range(65)))
     with pytest.raises(TypeError):
         async with node.subscribe("order.*", group="x" * 129):
