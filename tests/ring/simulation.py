@@ -526,15 +526,22 @@ def _line(o: Operation) -> KvOperation:
     line.ttl_ms, line.ended_ns = o.left, ended
     match o.result:
         case ConflictError():
-            line.outcome, line.shown = "conflict", int(str(o.result.facts.get("version", 0)))
+            line.outcome, line.visible_version = (
+                "conflict",
+                int(str(o.result.facts.get("version", 0))),
+            )
         case UnavailableError():
             line.outcome = "unavailable"
         case MicroosError():
             line.outcome = "uncertain"
         case int():
-            line.outcome, line.shown = "ok", o.result
+            line.outcome, line.visible_version = "ok", o.result
         case _ if ended is not None:
-            line.outcome, line.shown, line.found = "ok", version(o.result), value(o.result)
+            line.outcome, line.visible_version, line.found = (
+                "ok",
+                version(o.result),
+                value(o.result),
+            )
             line.is_gone = line.found is None
     return line
 

@@ -477,7 +477,9 @@ CANARIES = (
         name="keeps-a-value-older-than-a-purged-delete",
         breaks="A late write restores a key whose tombstone has been purged.",
         module="microos.ring.replica",
-        text="return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)",
+        text=(
+            "return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)"
+        ),
         replacement="return False",
         scenario="delayed_writes",
         violates=KV_VIOLATIONS,
@@ -705,7 +707,8 @@ CANARIES = (
         module="microos.sync._machine",
         text="            claimant, waiter = next(iter(lock.waiters.items()))\n",
         replacement=(
-            "            claimant, waiter = max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
+            "            claimant, waiter = "
+            "max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
         ),
         scenario="shared_locks",
         violates=("safety sync.fifo",),

@@ -238,9 +238,9 @@ class NodesChecker(LogChecker):
         if covered < raft.log.first_index - 1:
             detail = f"{name} has {covered}, expected {raft.log.first_index - 1}"
             self._fail("safety", "storage.snapshot_lost", detail)
-        hard, expected = found.hard_state, raft._writes.submitted
-        if not raft._writes.batches and (hard.term, hard.vote) != (expected.term, expected.vote):
-            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, expected {expected}")
+        hard, submitted = found.hard_state, raft._writes.submitted
+        if not raft._writes.batches and (hard.term, hard.vote) != (submitted.term, submitted.vote):
+            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, expected {submitted}")
 
     # Final checks.
 
