@@ -542,7 +542,7 @@ def _line(o: Operation) -> KvOperation:
                 version(o.result),
                 value(o.result),
             )
-            line.is_gone = line.found is None
+            line.is_absent = line.found is None
     return line
 
 
