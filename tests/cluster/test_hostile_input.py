@@ -282,7 +282,7 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
         nonsense = MessageFuzzer(
             rng,
             lambda: [pack_position(1, 5)],
-            {"node": lambda: stranger, "boot": lambda: kernel.local.boot},
+            {"node_id": lambda: stranger, "boot": lambda: kernel.local.boot},
         )
         for number in range(1, 1500):
             channel = rng.choice([*CHANNELS, Channel.RPC, Channel.RPC])

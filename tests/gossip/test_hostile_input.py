@@ -225,7 +225,11 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
     nonsense = MessageFuzzer(
         rng,
         lambda: [int(member(processes[0], process).incarnation) for process in processes],
-        {"node": lambda: rng.choice(nodes), "boot": lambda: rng.choice(boots), "host": lambda: "h"},
+        {
+            "node_id": lambda: rng.choice(nodes),
+            "boot": lambda: rng.choice(boots),
+            "host": lambda: "h",
+        },
     )
     for _ in range(60):
         target = processes[rng.randrange(3)]

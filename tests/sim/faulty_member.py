@@ -110,15 +110,15 @@ class FaultyMember:
         self._raft = raft
         fields = HARMLESS_FIELDS | {
             "to": lambda: rng.choice(others),
-            "node": self._node,
+            "node_id": self._node,
             "boot": self._boot,
             "accuser": self._node,
             "host": lambda: self._address().host,
             "port": lambda: self._address().port,
             "UserState.kind": lambda: rng.choice([0, 1, 63]),
             "id": lambda: UNKNOWN_ID + rng.randrange(8),
-            "Call.endpoint": lambda: rng.choice([STORE, "nonsense"]),
-            "Call.body": self._body,
+            "CallFrame.endpoint": lambda: rng.choice([STORE, "nonsense"]),
+            "CallFrame.body": self._body,
             "ProposeRequest.data": lambda: (self._command(),),
         }
         self._fuzzer = self._store_fuzzer = MessageFuzzer(rng, self._numbers, fields)

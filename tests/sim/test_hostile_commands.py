@@ -122,7 +122,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
             "digest": digest_of_secret,
             "refresh": digest_of_secret,
             "next": digest_of_secret,
-            "RegisteredMember.node": one_of("a", "b", "c"),
+            "RegisteredMember.node_id": one_of("a", "b", "c"),
             "RegisteredMember.address": one_of(Address("h", 1)),
             "RegisteredMember.key": one_of(b"1" * 64, b"2" * 64, b"3" * 64),
             "RegisterMember.secret": one_of(b"", b"1", b"1", b"2"),
