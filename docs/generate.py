@@ -73,8 +73,8 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 - **Node and trace IDs** can be abbreviated to any unique prefix of at least four digits.
 - **Destructive commands** ask for confirmation. Pass `--yes` to skip the prompt. Without a terminal
   they fail unless you do.
-- **Output** goes to standard output, and errors and warnings go to standard error. In a pipe, tables
-  have one line per row and nothing is truncated. `--json` prints one JSON value per line.
+- **Output** goes to standard output, and errors and warnings go to standard error. In a pipe,
+  tables have one line per row and nothing is truncated. `--json` prints one JSON value per line.
 
 ## Exit codes
 

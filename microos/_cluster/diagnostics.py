@@ -164,9 +164,7 @@ class DiskWritable(msgspec.Struct, frozen=True):
 
 
 class InternalError(msgspec.Struct, frozen=True):
-    """An unexpected exception, which indicates a bug, caused a message or connection to be
-    dropped.
-    """
+    """A bug raised an exception, which caused a message or a connection to be dropped."""
 
     _logged_as = ("error", "internal_error")
 

@@ -132,7 +132,7 @@ class NodeReadiness:
         self._telemetry.note("node", note)
 
     async def poll_conditions(self) -> None:
-        """Poll the readiness conditions, so that they latch even if nobody asks."""
+        """Poll the readiness conditions, so that they latch even if no probe checks them."""
         await self.wait_ready()
         report_at = self._clock.now() + LOG_WAITING_AFTER
         while reason := self.missing_data():
@@ -142,7 +142,7 @@ class NodeReadiness:
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
-        """Log why this node isn't ready or has no leader, if that lasts or a seed has a problem."""
+        """Log why this node isn't ready or has no leader, after a delay or if a seed is at fault."""
         healthy_at, logged = self._clock.now(), ""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))

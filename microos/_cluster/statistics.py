@@ -37,8 +37,8 @@ class QueueStatistics(msgspec.Struct, frozen=True):
     """The queue's capacity."""
     policy: Literal["wait", "reject", "drop_newest", "drop_oldest", "latest"]
     """What happens when the queue is full: the caller waits (`wait`) or is rejected (`reject`), an
-    item
-    is discarded (`drop_newest`, `drop_oldest`), or only the most recent state is kept (`latest`).
+    item is discarded (`drop_newest`, `drop_oldest`), or only the most recent state is kept
+    (`latest`).
     """
     drops: int
     """How many items have been discarded or rejected, or timed out while waiting."""
@@ -78,17 +78,13 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     raft_last_index: int
     """The index of the last entry in this node's log."""
     voters: tuple[str, ...]
-    """The names of the voters. During joint consensus, this includes both the old and the new
-    ones.
-    """
+    """The names of the voters, including both the old and the new set during joint consensus."""
     voters_may_fail: int
     """How many more voters can fail before the Raft group loses its quorum."""
     learners: tuple[str, ...]
     """The names of the members that replicate the log without voting."""
     cluster_version: int
-    """The cluster version. Features that need a later one are rejected until all members
-    upgrade.
-    """
+    """The cluster version. Features that require a later one are unavailable until you upgrade."""
     version_held_by: tuple[str, ...]
     """The names of the members that run an older version of microos than this node."""
     members_alive: int
@@ -96,9 +92,7 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     members_suspect: int
     """The number of members that are suspected of having failed."""
     members_dead: int
-    """The number of members declared dead, not counting those whose name a newer member has
-    taken.
-    """
+    """The number of members declared dead, excluding those replaced by one with the same name."""
     members_left: int
     """The number of members that left cleanly, counted like `members_dead`."""
     sessions: int
@@ -112,9 +106,7 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     counters: dict[str, int]
     """Cumulative event counts since the node started, by name."""
     other_clusters: tuple[str, ...] = ()
-    """One node from each foreign cluster that has tried to connect with the same label and
-    secret.
-    """
+    """One node of each foreign cluster that has tried to connect with our label and secret."""
 
 
 def link_queues(

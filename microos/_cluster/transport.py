@@ -66,9 +66,7 @@ class NodeTransport:
         self._keyring = local.shared_keyring if keys is None else keys.traffic
         self._started_at = self._clock.now()
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
-        """For each foreign cluster, the time of its last connection attempt and the node that made
-        it.
-        """
+        """The time and source of each foreign cluster's last connection attempt."""
         self._is_copy = False
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """Handlers for the channels that come and go. Frames without a handler are dropped."""

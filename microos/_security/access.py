@@ -81,8 +81,8 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
 class Identity(msgspec.Struct, frozen=True):
     """An authenticated account, as established by a valid token.
 
-    `node.auth.verify` returns one, and `microos.auth.current_identity()` gives a handler its
-    caller's. The `repr` leaves out the token, so identities are safe to log.
+    `node.auth.verify` returns an identity, and a handler can get its caller's from
+    `microos.auth.current_identity()`. The `repr` omits the token, so identities are safe to log.
 
     Example:
         >>> identity = microos.auth.Identity("ann", frozenset({"orders:read"}))
@@ -97,8 +97,8 @@ class Identity(msgspec.Struct, frozen=True):
     scopes: frozenset[str]
     """The scopes that the token grants."""
     client: str = ""
-    """The account of the client application that the user logged in through. For a service, this is
-    its own name.
+    """The account of the client application through which the user logged in, or the service's own
+    name if this is a service account.
     """
     audience: frozenset[str] = frozenset()
     """The services that the token may be sent to. If empty, it is valid throughout the cluster."""
@@ -273,7 +273,7 @@ class CompiledPolicy:
         return Decision(False, "no rule allows it")
 
     def may_allow(self, resource: str, source: str) -> bool:
-        """Return whether there is any account that the rules would allow this to."""
+        """Return whether the rules would allow this request for at least one account."""
         has_rules, matching = self._rules_for(resource, source)
         for rule in matching:
             if rule.allow or rule.scope == ANYONE:
@@ -281,9 +281,7 @@ class CompiledPolicy:
         return not has_rules
 
     def _rules_for(self, resource: str, source: str) -> tuple[bool, tuple[Rule, ...]]:
-        """Return whether any rule covers this kind of operation, and the matching rules in
-        order.
-        """
+        """Return whether any rule covers this kind of operation, and the ordered matches."""
         known = self._matching.get((resource, source))
         if known is not None:
             return known
@@ -352,8 +350,7 @@ class acting_as:
 
     The identity ends with the block, even in tasks and threads that were started in the block and
     outlive it. Their later calls carry no token at all, so that work triggered by a user never
-    gains
-    this service's privileges. Such a task can enter a block of its own.
+    gains this service's privileges. Such a task can enter a block of its own.
 
     Args:
         identity: An identity from `node.auth.verify`. If None, calls carry this service's own
@@ -429,7 +426,7 @@ class Authorizer:
     """Authorizes requests from other nodes and from this node's own application.
 
     Args:
-        source: The first service of this process.
+        source: The name of the first service of this process.
         observe: Called with each `AccessDenied` event.
     """
 
@@ -457,8 +454,7 @@ class Authorizer:
         """The token of each running streaming call, keyed by the function that aborts the call."""
         self.renewed: Callable[[str, float], Awaitable[str]] = _not_renewed
         """Waits until a deadline for this service to replace a rejected token. Returns the new
-        token, or
-        an empty string if there is none.
+        token, or an empty string if there is none.
         """
 
     def replace(self, rules: Iterable[Rule], mode: Mode) -> None:
@@ -474,9 +470,7 @@ class Authorizer:
             callback()
 
     def actor(self) -> str:
-        """Return the name to audit: the account running an admin operation, or else this
-        service.
-        """
+        """Return the name to audit: the account running an admin operation, or this service."""
         acting = actor.get()
         if acting is None:
             return self.source
@@ -506,8 +500,7 @@ class Authorizer:
         """Return whether to accept a data operation that another node has submitted.
 
         Only the remote service is known here, not the account, so this returns False only if the
-        rules
-        deny the operation to every account in that service.
+        rules deny the operation to every account in that service.
         """
         resource = f"{operation}/{name}"
         if (
@@ -522,7 +515,7 @@ class Authorizer:
         return not is_enforced
 
     async def identify(self, token: str) -> tuple[Identity | None, str]:
-        """Authenticate a token. Return its identity, or None and the reason that it is invalid."""
+        """Authenticate a token. Return its identity, or None and the reason it is invalid."""
         if not token:
             return None, ""
         try:

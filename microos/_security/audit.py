@@ -18,8 +18,7 @@ from microos.errors import RemoteProtocolError
 
 
 class AuditRecord(msgspec.Struct, frozen=True, gc=False):
-    """An entry in the audit log: a login, or a change to an account, rule, key, machine or
-    document.
+    """An audit log entry for a login, or a change to an account, rule, key, machine or document.
 
     Example:
         >>> record = microos.auth.AuditRecord(

@@ -42,7 +42,7 @@ from microos.errors import RemoteProtocolError
 class DecryptionError(RemoteProtocolError):
     """The data was not encrypted or authenticated with one of this cluster's keys.
 
-    `reason` is `plain`, `ciphertext` (this node has no key), `unknown_key`, `forged` or
+    `reason` is `plain`, `encrypted` (this node has no key), `unknown_key`, `forged` or
     `unauthenticated`.
     """
 
@@ -104,8 +104,7 @@ class Keyring:
     """A primary key that encrypts, together with any others that are accepted for decryption.
 
     The first instance imports `cryptography`, which takes 20 ms and 8 MB. Encrypting a datagram
-    takes
-    1 µs, and deriving the subkey for a new sender takes 10 µs.
+    takes 1 µs, and deriving the subkey for a new sender takes 10 µs.
 
     Args:
         keys: The result of `parse_keys`.
@@ -192,8 +191,7 @@ class Keyring:
 
         Args:
             nonce: 12 random bytes. Random nonces are safe here because there are far fewer than
-                2^32
-                stored values.
+                2^32 stored values.
         """
         cipher = self._cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
         ciphertext: bytes = cipher.encrypt(nonce, data, None)
@@ -259,8 +257,7 @@ class ReplayWindows:
     def __init__(self) -> None:
         self._windows: dict[BootId, tuple[int, int]] = {}
         """Each sender's (highest counter, bitmap), where bit i is set if counter `highest - i` has
-        been
-        accepted. Ordered by when the window last advanced, oldest first.
+        been accepted. Ordered by when the window last advanced, oldest first.
         """
 
     def knows(self, sender: BootId) -> bool:

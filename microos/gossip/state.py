@@ -67,7 +67,7 @@ BOUNDED_MAX = 1024
 """Maximum size of a dict that `put_bounded` fills."""
 
 HEALTH_SCORES = 8
-"""Lifeguard's local health score ranges from 0 to one less than this."""
+"""The number of local health scores in Lifeguard, counting from 0."""
 
 
 class AnnouncementSigner(Protocol):

@@ -1,6 +1,6 @@
 """A heap of keyed timers, with at most one timer per key.
 
-Deletion is lazy: canceling or rescheduling a timer leaves a stale heap entry, which is recognized
+Deletion is lazy: cancelling or rescheduling a timer leaves a stale heap entry, which is recognized
 by its sequence number and skipped. The heap is rebuilt when more than half of it is stale.
 """
 
@@ -14,7 +14,7 @@ Key = tuple[str, object]
 
 
 class TimerHeap:
-    """Keyed deadlines. Setting, canceling and popping a timer cost amortized O(log n)."""
+    """Keyed deadlines. Setting, cancelling and popping a timer cost amortized O(log n)."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Key]] = []

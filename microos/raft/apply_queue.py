@@ -1,4 +1,4 @@
-"""Feeds committed entries to the state machines in order and tracks how far they have got.
+"""Feeds committed entries to the state machines in order, and tracks their progress.
 
     log   1 … applied … submitted … commit … last
                    └ in flight ┘     └ waiting: not yet durable locally, or over the byte limit

@@ -52,7 +52,7 @@ LEARNERS_PER_CHANGE = 64
 """Maximum number of learners that one change adds or removes."""
 
 STAYING_HOLDERS_MIN = 3
-"""Observers are promoted, even beyond `log_replicas`, until this many log holders are staying."""
+"""Observers are promoted, even beyond `log_replicas`, if fewer log holders would remain."""
 
 STABILIZATION_RATIO = 1 / 3
 """Stabilization period for rules 5 to 7, as a fraction of `dead_after` (10 s by default)."""

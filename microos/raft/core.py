@@ -157,7 +157,7 @@ class Raft:
         """The configured settings, with the election timeout extended if the disks are slow."""
         self._configured_timeout = settings.election_timeout_max
         self._voters_sync_time = 0
-        """The highest fsync latency among those who last voted for us, in microseconds."""
+        """The highest fsync latency among the members that last voted for us, in microseconds."""
         self._now = now
         self._next_leap = now
 

@@ -58,7 +58,7 @@ class _BaseVoteRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_index: AnyIndex
     last_term: AnyTerm
     commit: AnyIndex = Index(0)
-    """The sender's commit index, from which a member that missed its removal learns of it."""
+    """The sender's commit index, which lets a member discover that it has been removed."""
     commit_term: AnyTerm = Term(0)
     """Term of the entry at `commit`."""
 
@@ -130,7 +130,7 @@ class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=F
 
 
 class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Confirms that the receiver was still the leader when it sent `round`."""
+    """Confirms that the leader was still in office when it sent `round`."""
 
     term: AnyTerm
     round: Number

@@ -124,7 +124,7 @@ class Admission:
         self._me = RegisteredMember(local.node_id, local.name, keys.own_key.public, local.address)
         self._tls_factory: TlsSessionFactory | None = None
         self._revoked: dict[NodeId, None] = {}
-        """The revoked members that have been reported."""
+        """The members whose revocation has already been reported."""
         self._must_save = False
         self._awake = trio.Event()
         self.keys = keys
@@ -196,7 +196,7 @@ class Admission:
         if len({current[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
-                f"{how_many} called {name!r}; `microos cluster list` shows names and ids",
+                f"{how_many} called {name!r}; `microos cluster list` shows names and IDs",
                 reason="absent",
             )
         await self.rotate(timeout, found[0])

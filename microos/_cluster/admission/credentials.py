@@ -186,7 +186,7 @@ async def request_admission(
             return response
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
-    raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")
+    raise UnavailableError(f"the node at {address} cannot admit this machine yet; try again")
 
 
 def admission_tls(

@@ -1,4 +1,4 @@
-"""State machine 7: the members and the current traffic key of a cluster that uses join tokens.
+"""The state machine that holds the members and the traffic key of a cluster with join tokens.
 
     RegisterFirstMember ────────────────────────▶ member ──RotateTrafficKey──▶ revoked
     CreateJoinToken ─▶ token ──RegisterMember──▶
@@ -148,9 +148,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         """When the current key was created, in Unix time according to the submitting node."""
         self.copies: dict[NodeId, bytes] = {}
         self.secrets = b""
-        """The stored-value secrets, encrypted with the traffic key. Empty until the first
-        rotation.
-        """
+        """The stored-value secrets, encrypted with the traffic key; empty before any rotation."""
         self.changes = 0
         """The number of commands applied."""
         self.time = 0
@@ -160,7 +158,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         """Recent token creations, admissions, revocations and key rotations."""
 
     def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
-        """Return the members in good standing, omitting `without` and that machine's former IDs."""
+        """Return the unrevoked members, omitting `without` and that machine's former IDs."""
         omitted = self.members.get(NodeId(without))
         key = omitted.key if omitted is not None else b""
         return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}

@@ -108,9 +108,7 @@ class CallDriver:
         self.serve_inline(items.INTERNAL_ENDPOINT, self._streams.send_items)
 
     def open(self, me: NodeId, service: str = "") -> None:
-        """Set this node's ID and first service, and set up the loopback connection for local
-        calls.
-        """
+        """Set this node's ID and first service, and create the loopback connection."""
         here, there = (CallPeer(me, self._ids, self._arriving) for _ in range(2))
         for end in (here, there):
             end.connection = RpcConnection(self._ids, self._arriving, same_clock=True)
@@ -125,8 +123,7 @@ class CallDriver:
         """Register the handler for `endpoint`. It may block without delaying other calls.
 
         A `MicroosError` from the handler reaches the caller unchanged, and any other exception
-        becomes a
-        `RemoteError`.
+        becomes a `RemoteError`.
 
         Args:
             while_draining: Keep serving the endpoint until the links close. `drain` neither waits
@@ -294,9 +291,7 @@ class CallDriver:
         peer.early.clear()
 
     def link_lost(self, node_id: NodeId, boot: BootId) -> None:
-        """Fail calls to the process with an uncertain outcome, and cancel the handlers serving
-        it.
-        """
+        """Fail the calls to the process as uncertain, and cancel the handlers serving it."""
         peer = self._peers.get(node_id)
         if peer is None or peer.boot != boot:
             return
@@ -330,9 +325,7 @@ class CallDriver:
         self._pump(peer)
 
     def dial_failed(self, node_id: NodeId, reason: str) -> None:
-        """Fail the calls that were waiting for the link, which are known never to have been
-        sent.
-        """
+        """Fail the calls that were waiting for the link, none of which has been sent."""
         peer = self._peers.get(node_id)
         if peer is None or peer.linked:
             return

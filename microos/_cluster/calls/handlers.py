@@ -21,7 +21,7 @@ from microos.rpc.effects import CallArrived
 from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, HandlerResponse, LoadReport
 
 DRAINING = 1
-"""The `LoadReport` flag that says this node no longer accepts service calls."""
+"""The `LoadReport` flag indicating that this node no longer accepts service calls."""
 
 
 @dataclass(eq=False, repr=False)

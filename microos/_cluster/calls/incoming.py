@@ -33,8 +33,7 @@ class IncomingCall(msgspec.Struct, frozen=True):
     """None unless this is a streaming call."""
     source: str = ""
     """The first service of the calling process, as declared on its link. Empty if it has none, or
-    if
-    the call is part of an admin operation.
+    if the call is part of an admin operation.
     """
     token: str = ""
     """The token of the account that the call is made for, not yet verified."""

@@ -5,8 +5,8 @@
                        ──────── ItemBatch(...) ─────────▶
 
 A stream belongs to a call, its *main call*, which can have one stream in each direction. The main
-call lasts as long as its streams do, so they inherit its deadline, its cancellation and the fate of
-its link, and none of that is reimplemented here.
+call lasts as long as its streams do, so they inherit its deadline, its cancellation and its
+handling of a lost link, none of which is reimplemented here.
 
 Pulling provides backpressure. The consumer requests the next batch when it starts reading the
 current one, so a slow consumer stalls its producer. At most two batches are buffered at the
@@ -143,9 +143,7 @@ class ItemSender:
         self._flush()
 
     def end(self, error: MicroosError | None = None) -> None:
-        """End the stream after the items sent so far. If given, `error` is raised in the
-        consumer.
-        """
+        """End the stream after the items sent so far, optionally with an error."""
         self._has_ended = True
         if error is not None:
             self._failure = error_to_frame(1, error, None)
@@ -210,9 +208,7 @@ class ItemSender:
 
 
 class PullFunction(Protocol):
-    """Requests the items starting at a position, and returns a function that cancels the
-    request.
-    """
+    """Starts a pull request at a position, and returns a function that cancels it."""
 
     def __call__(
         self, position: int, timeout: float, done: Callable[[ResponseFrame | MicroosError], None], /
@@ -295,9 +291,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._cancel_request()
 
     def end(self, error: Exception | None = None) -> None:
-        """End the stream after the buffered items. If given, `error` is then raised in the
-        reader.
-        """
+        """End the stream after the buffered items, optionally with an error."""
         self.disconnect()
         if not self._is_over:
             self._is_over, self._error = True, error

@@ -37,9 +37,7 @@ class TaskPool:
         self._jobs: deque[tuple[Job, tuple[Any, ...]]] = deque()
         self._idle: list[trio.lowlevel.Task] = []
         self._starting = 0
-        """The number of workers that have been started or woken but haven't yet polled the
-        queue.
-        """
+        """The number of workers that were started or woken but haven't polled the queue yet."""
 
     def start(self, job: Job, *arguments: Any) -> None:
         """Schedule a job."""

@@ -58,8 +58,7 @@ class CommandGuard:
 
         Raises:
             RejectedError: If only the leader may append the command, or if it belongs to a third
-                node's
-                session, which it would render unusable.
+                node's session, which it would render unusable.
         """
         if is_reserved(data):
             raise RejectedError("this command is reserved for the leader")
@@ -74,8 +73,7 @@ class CommandGuard:
         """Return whether a command's session belongs to its sender or to a node without a log.
 
         Clients and observers submit commands through any member. An observer can already be in the
-        Raft
-        configuration while it is still waiting for disk space to create its log.
+        Raft configuration while it is still waiting for disk space to create its log.
         """
         command = decode_command(data)
         sessions, owners = [SessionId(command.session)], []

@@ -185,9 +185,7 @@ class RaftDriver:
         self._schedule_turn()
 
     async def end(self) -> None:
-        """Wake all waiters and close the log. Call this after `run` exits at the end of an
-        epoch.
-        """
+        """Wake all waiters and close the log, once `run` has exited at the end of an epoch."""
         self.requests.wake_all()
         await self.storage.close()
 
@@ -227,8 +225,8 @@ class RaftDriver:
         """Take turns and persist their output, until the storage fails.
 
         Two tasks run this loop, so that one can keep taking turns while the other is writing. A
-        batch
-        therefore never has to wait for another task to wake up, either before or after its write.
+        batch therefore never has to wait for another task to wake up, either before or after its
+        write.
         """
         while self.storage.status != "failed":
             if self._is_turn_due:
@@ -272,9 +270,7 @@ class RaftDriver:
         self._alarm.moved()
 
     def announce(self) -> None:
-        """Send the commit index to the followers that haven't since received it with new
-        entries.
-        """
+        """Send the commit index to the followers that haven't received it with new entries."""
         announcements, self._announcements = self._announcements, {}
         for node_id, message in announcements.items():
             self._dispatch(node_id, message)
@@ -367,9 +363,8 @@ class RaftDriver:
         if cluster_version > CLUSTER_VERSION:
             self._end(
                 UnavailableError(
-                    f"the cluster uses cluster version {cluster_version}, but this release of "
-                    "microos only supports "
-                    f"{CLUSTER_VERSION}; upgrade this node"
+                    f"the cluster version is {cluster_version}, but this release of microos only "
+                    f"supports {CLUSTER_VERSION}; upgrade this node"
                 )
             )
 
@@ -380,9 +375,7 @@ class RaftDriver:
     # Storage.
 
     async def write_queued(self) -> None:
-        """Write the queued batches and report them to the core. Raises the same as
-        `RaftStorage`.
-        """
+        """Write the queued batches and report them to the core; see `RaftStorage` for errors."""
         batches = await self.storage.write_queued()
         self._is_awake = True
         for batch in batches:
@@ -390,9 +383,7 @@ class RaftDriver:
         self._is_awake = False
 
     def _end(self, error: Exception) -> None:
-        """Stop this member permanently, because it can no longer keep any promises that it
-        makes.
-        """
+        """Stop this member permanently, because it can no longer persist its promises."""
         reason = str(error)
         if self._machines.cluster_version <= CLUSTER_VERSION:
             reason = f"the storage has failed; repair it and restart the node: {reason}"

@@ -23,9 +23,7 @@ PROBE = "microos.probe"
 """Like `BARRIER`, but reuses a confirmation for `PROBE_AGE` seconds."""
 
 MEMBER_TIMEOUT = 2.0
-"""Seconds before a follower abandons a member that is unresponsive, leaderless or not in the
-group.
-"""
+"""Seconds before a follower abandons a member that is unresponsive, leaderless or removed."""
 
 PROBE_AGE = 1.0
 """Seconds for which all probes of a member share one read barrier, so that the leader's load
@@ -44,8 +42,8 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
     epoch: _Epoch = 0
     index: _Position = Index(0)
     needs_all: bool = False
-    """Set by a node that was added to the group. It gets every machine's state, and the stream
-    ends.
+    """Set by a node that was added to the group. It receives the state of all machines, after
+    which the stream ends.
     """
 
 

@@ -118,9 +118,7 @@ class NodeFiles:
             return None
 
     async def recover(self) -> OpenLog | None:
-        """Open the log if this node already belongs to a cluster, quarantining it if it's
-        corrupt.
-        """
+        """Open the log if this node already has a cluster, or quarantine it if it's corrupt."""
         identity = self.identity
         if not identity.cluster:
             return None
@@ -198,9 +196,7 @@ class NodeFiles:
     async def _begin(
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
     ) -> None:
-        """Seed a log with a snapshot. On error, close the log, because the caller will reopen
-        it.
-        """
+        """Seed a log with a snapshot. On error, close it so that the caller can reopen it."""
         try:
             await write_snapshot(self._disk, mark, state)
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
@@ -229,8 +225,7 @@ async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMac
     """Restore the snapshot, apply all committed entries, and return the state machines.
 
     Call this before the node joins the group, because a long replay would delay heartbeats. Any
-    events
-    from the machines are discarded, since they happened before the restart.
+    events from the machines are discarded, since they happened before the restart.
     """
     state = CompositeMachine(log.epoch, machines)
     if log.snapshot:

@@ -49,8 +49,7 @@ class RaftInbox:
 
         Raises:
             RemoteProtocolError: If the frame isn't a Raft message, or proposes a command that only
-                the
-                leader may append.
+                the leader may append.
         """
         epoch, data = unpack_epoch(body)
         if epoch != self._machines.epoch:
@@ -70,9 +69,7 @@ class RaftInbox:
             self.post(message, sender)
 
     def deliver(self, item: Event, sender: NodeId = NOBODY) -> None:
-        """Deliver an event straight to the core if possible, and take a turn only if it has
-        effects.
-        """
+        """Pass an event straight to the core if possible, taking a turn only if necessary."""
         if self._queue or self._storage.status == "failed":
             self.post(item, sender)
             return

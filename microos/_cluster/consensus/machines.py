@@ -33,8 +33,8 @@ class MachineRegistry:
         Args:
             on_event: Called with the machine's events on this node, in log order.
             members_only: If true, clients and observers don't replicate the machine and read it
-                through
-                a `MemberQuery` instead. Its command results must not expose the state either.
+                through a `MemberQuery` instead. Its command results must not expose the state
+                either.
         """
         if members_only:
             self.members_only[machine.number] = None

@@ -93,8 +93,7 @@ class ClientGroup:
         sessions: This node's sessions, if it was a member of the group until now.
         begin_log: Called with the last chunk and the full snapshot once this node has been added to
             the group. It returns True to make `run` exit, or False if the disk is full. Clients
-            pass
-            None, because they never join the group.
+            pass None, because they never join the group.
     """
 
     storage = "ok"
@@ -250,12 +249,12 @@ class ClientGroup:
             await self._clock.sleep_until(next_second(started + PROBE_INTERVAL - 1.0))
             started = self._clock.now()
             if self.source is None:
-                continue  # A snapshot is arriving, and the state counts as stale until it has.
+                continue  # A snapshot is arriving, and the state is stale until then.
             deadline = started + MEMBER_TIMEOUT
             try:
                 reply = await self._calls.attempt(member, PROBE, b"", deadline)
                 if not await self._wait_applied(decode_index(reply.body), deadline):
-                    raise UnavailableError("the member's updates arrive too late")
+                    raise UnavailableError("the member's updates are lagging")
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
@@ -316,7 +315,7 @@ class ClientGroup:
     def _check_cluster_version(self) -> None:
         if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
-                f"the cluster uses cluster version {self.machines.cluster_version}, but this "
+                f"the cluster version is {self.machines.cluster_version}, but this "
                 f"release of microos only supports {CLUSTER_VERSION}; upgrade this node"
             )
 
@@ -433,7 +432,7 @@ class ClientGroup:
             if scope.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
-                following.cancel()  # This member lags, so follow another one.
+                following.cancel()  # This member is lagging, so follow another one.
                 give_up_at = inf
         return True
 

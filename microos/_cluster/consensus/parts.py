@@ -13,9 +13,7 @@ from microos._cluster.transport import NodeTransport
 
 
 class GroupParts(msgspec.Struct, frozen=True):
-    """The dependencies of `MemberGroup` and `ClientGroup`, which are rebuilt on each role
-    change.
-    """
+    """The dependencies that `MemberGroup` and `ClientGroup` have in common."""
 
     local: LocalNode
     telemetry: NodeTelemetry

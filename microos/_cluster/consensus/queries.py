@@ -2,7 +2,7 @@
 
     node with a log     ask ─▶ read barrier ─▶ its own state machine
     client, observer    ask ─▶ call to a member ─▶ read barrier ─▶ the member's state machine
-                                 └─ error or silence ─▶ the next member
+                                 └─ error or timeout ─▶ the next member
 
 A state machine that is registered with `members_only=True` stays out of the snapshots and commands
 that clients and observers receive. They change it with `kernel.log.execute`, like any other
@@ -118,7 +118,7 @@ class MemberQuery(Generic[Q, R]):
         request = self._decode_request(call.body)
         with self._serving.open():
             return encode(await self._confirm_and_respond(request, call.deadline))
-        raise UnavailableError("this member is stopping; ask another one", reason="draining")
+        raise UnavailableError("this member is stopping; try another one", reason="draining")
 
     async def _interrupt(self, deadline: float) -> None:
         """Send waiting callers elsewhere, so that they don't delay this node's shutdown."""

@@ -1,6 +1,6 @@
 """Detects a lost quorum quickly, so that best-effort cleanup doesn't wait for it.
 
-    a wait lasts ─▶ ping the voters ──────── a majority responds ─┬▶ keep waiting
+    a long wait ──▶ ping the voters ──────── a majority responds ─┬▶ keep waiting
                     run a read barrier ───── it succeeds ─────────┘
                                              neither ──────────────▶ cancel the wait
 
@@ -115,7 +115,7 @@ class QuorumProbe:
             yield scope
 
     async def run(self) -> None:
-        """Probe whenever a wait has lasted for an interval, until cancelled."""
+        """Probe whenever a task has been waiting for `PROBE_INTERVAL`, until cancelled."""
         while True:
             while not (self._waits or self.is_cluster_gone):
                 await self._needed.park()

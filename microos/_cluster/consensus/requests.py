@@ -1,7 +1,7 @@
 """Lets tasks wait for their commands to commit and for their reads to be confirmed.
 
 Raft may drop either without notice, so both are retried until their deadline, and immediately when
-the leader changes. The driver (`driver.py`) reports what each of its turns has achieved.
+the leader changes. The driver (`driver.py`) reports their outcomes after each turn.
 """
 
 from __future__ import annotations

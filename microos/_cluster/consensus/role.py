@@ -143,8 +143,7 @@ class RaftRole:
 
         Returns:
             The log to continue with, either in the next epoch or after a period as an observer, or
-            None
-            if the storage has failed.
+            None if the storage has failed.
         """
         epochs = self._epochs
         group = self._enter_group(log, machines)
@@ -220,7 +219,7 @@ class RaftRole:
         return encode(len(replicas) < self._local.settings.raft.log_replicas)
 
     async def _submit_for_another(self, call: IncomingCall) -> bytes:
-        """Commit a command for a node whose own disk is full or hangs."""
+        """Commit a command for a node whose own disk is full or stalled."""
         group = await self._log.wait_member(call.deadline)
         return await group.submit_for_another(call)
 

@@ -95,7 +95,5 @@ class NodeSession:
 
     @property
     def answered(self) -> int:
-        """The sequence number up to which all commands have finished, so their results can be
-        freed.
-        """
+        """The sequence number up to which all commands have finished, freeing their results."""
         return next(iter(self._open), self._sequence + 1) - 1

@@ -105,8 +105,7 @@ def renewal_interval(ttl: float, election_timeout: float) -> float:
     """Return the number of seconds between renewals of a session.
 
     The rest of the TTL covers a lost message, or an election including its fsyncs. A session whose
-    TTL
-    spans many election timeouts is renewed three times per TTL.
+    TTL spans many election timeouts is renewed three times per TTL.
     """
     spare = ttl - 1.5 * election_timeout
     return max(retry_interval(election_timeout), min(spare / 2, ttl / 3))
@@ -236,8 +235,7 @@ class SessionManager:
             session: One of this node's sessions.
             deadline: The deadline on the node's clock, in seconds.
             at_leader: Get the result from the leader, bypassing this node's disk. If no leader is
-                known,
-                another member is used.
+                known, another member is used.
         """
         while session.in_flight >= limits.SESSION_WINDOW // 2:
             with self._clock.timeout_at(deadline) as scope:
@@ -326,8 +324,7 @@ class SessionManager:
         """Stop renewing sessions that have ended or that no lock uses anymore.
 
         This bounds the number of sessions by the number of locks held. It also frees a lock whose
-        release
-        can't be committed.
+        release can't be committed.
         """
         for session in list(self._own.values()):
             if session.is_unused:

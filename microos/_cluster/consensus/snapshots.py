@@ -207,9 +207,7 @@ class SnapshotTransfers:
         self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
 
     def _finish(self, incoming: _IncomingTransfer) -> int:
-        """Verify and deliver the snapshot. Return the size to acknowledge, or -1 if it's
-        invalid.
-        """
+        """Verify and deliver the snapshot. Return the size to acknowledge, or -1 on failure."""
         data = bytes(incoming.data)
         if xxh3(data) != incoming.offer.digest:
             return -1

@@ -27,10 +27,10 @@ from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.settings import RaftSettings
 
 SNAPSHOT_BACKOFF = 5.0
-"""Seconds before a failed snapshot is retried. It is long because each try copies all state."""
+"""Seconds before a failed snapshot is retried. Each attempt copies all state, so this is long."""
 
 Storage = Literal["ok", "full", "failed"]
-"""While `full`, writes are rejected and reads may be stale. `failed` means this member stopped."""
+"""While `full`, writes are rejected and reads may be stale. Once `failed`, this member stops."""
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):
@@ -139,8 +139,7 @@ class RaftStorage:
 
         Raises:
             StorageError, OSError: If the write failed, in which case any part of it may be on disk.
-                A
-                failed fsync must never be retried, so don't call this method again.
+                A failed fsync must never be retried, so don't call this method again.
         """
         batches = self._writing = self.unwritten
         self.unwritten = []

@@ -78,8 +78,7 @@ class StateStreamer:
         self._streams = CancelScopes()
         self._searched: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
         """The cache for `_newest`: the group, the last entry scanned, the last entry worth waking
-        clients
-        for, and the number of bytes since then.
+        clients for, and the number of bytes since then.
         """
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """A weak reference to the latest snapshot, which lives while a stream is sending it."""
@@ -120,8 +119,7 @@ class StateStreamer:
         if len(self._streams) >= limits.STATE_STREAMS_MAX:
             raise OverloadedError(
                 f"this member is already streaming its state to {limits.STATE_STREAMS_MAX} "
-                "clients, which is the "
-                "limit; ask another member"
+                "clients, which is the limit; try another member"
             )
         follow = decode_feed_request(call.body)
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)

@@ -81,8 +81,7 @@ class EpochMonitor:
         """Poll every second for a member in a later epoch, and join that epoch.
 
         A node switches only if it has lost its leader or the member is a voter, so a faulty
-        non-voter can't
-        end a healthy epoch.
+        non-voter can't end a healthy epoch.
         """
         identity = self._files.identity
         ours = InitialCluster(identity.cluster, identity.epoch)
@@ -139,7 +138,8 @@ class EpochMonitor:
             await group.barrier(deadline)
         machines = group.machines
         if not machines.applied:
-            raise NoQuorumError(f"this node has no state of the cluster yet: {group.reason()}")
+            raise NoQuorumError(f"this node has not received the cluster state yet:
+            {group.reason()}")
         mark = SnapshotMark(machines.applied, Term(1), machines.configuration, machines.time)
         return machines.epoch, mark, machines.snapshot_only(numbers)
 

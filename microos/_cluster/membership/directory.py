@@ -70,7 +70,7 @@ class MemberDirectory:
 
         Suspects count, because packet loss can make every member a suspect. So does a member that
         falls silent during the shutdown, unless its process has provably exited, because a
-        partition must not pass for the end of the cluster.
+        partition must not be mistaken for a full cluster shutdown.
         """
         return [
             m

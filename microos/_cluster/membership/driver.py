@@ -59,9 +59,7 @@ CHANGE_INTERVAL = 0.25
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class GossipDriver:
-    """Runs a node's gossip core. You can read `core` freely, but must mutate it through
-    `update`.
-    """
+    """Runs a node's gossip core. Read `core` freely, but mutate it only through `update`."""
 
     runtime: Runtime
     core: Gossip
@@ -188,9 +186,7 @@ class GossipDriver:
         self.turn()
 
     def update(self, request: Callable[[Gossip, float], None]) -> None:
-        """Apply an operation such as `join` or `announce` to the core, and carry out its
-        effects.
-        """
+        """Apply an operation such as `join` to the core, and carry out its effects."""
         request(self.core, self._clock.now())
         self.turn()
 

@@ -33,9 +33,7 @@ STATE_RING = 2
 """The gossip user state that holds a `RingAdvert`."""
 
 Departure = Literal["", "stop", "leave"]
-"""With `stop`, the node will return with its data. With `leave`, it won't, and gives up its
-vote.
-"""
+"""`stop` means that the node will return with its data, and `leave` that it gives up its vote."""
 
 
 class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
@@ -57,9 +55,7 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     has_log: bool = True
     """Whether the node holds or expects to hold a replica of the log. Observers don't."""
     entries_filled: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """How many entries the node has pulled into new replicas. Updated only while an owner
-    drains.
-    """
+    """The number of entries pulled into new replicas, updated only while an owner is draining."""
     is_full: bool = False
     """Whether the node lacks the memory to fill its replicas."""
 
@@ -197,8 +193,7 @@ class RingMembership:
         """Return the ring planner's view of all members.
 
         A dead member counts as having left if a newer one has the same name and address. Only one
-        process
-        can use an address, so the old one must have exited and taken its replicas with it.
+        process can use an address, so the old one must have exited and taken its replicas with it.
         """
         members = self._membership.members
         newest = {

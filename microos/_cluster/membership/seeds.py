@@ -101,8 +101,7 @@ class SeedResolver:
         if self._settings.bootstrap == "seeds" and self._is_only_a_name():
             return [
                 "a cluster cannot be created with a single DNS name as its only seed; start one "
-                "node with "
-                "bootstrap=solo once"
+                "node with bootstrap=solo once"
             ]
         return []
 
@@ -134,8 +133,7 @@ class SeedResolver:
             case "rejected:unauthenticated":
                 return (
                     "the node there has a different secret, or a cluster label other than "
-                    f"{label!r}, "
-                    "or it requires a join token"
+                    f"{label!r}, or it requires a join token"
                 )
             case "rejected:plain":
                 return (

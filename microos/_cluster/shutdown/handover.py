@@ -29,7 +29,7 @@ REPORT_INTERVAL = 5.0
 REMEDIES = {
     "stalled": "check the remaining nodes with `microos doctor`",
     "timeout": "raise or unset shutdown.drain_timeout",
-    "aborted": "let the handover finish before you stop a node a second time",
+    "aborted": "let the handover finish instead of stopping the node a second time",
 }
 """The advice to include in a `ShutdownError`, keyed by its reason."""
 

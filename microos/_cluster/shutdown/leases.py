@@ -32,7 +32,7 @@ class GracePeriodExceeded(msgspec.Struct, frozen=True):
 
     leases: tuple[str, ...]
     advice: str = (
-        "these leases expire after their TTL instead of being released; make the code end sooner, "
+        "these leases expire after their TTL instead of being released; make the code exit sooner, "
         "or raise shutdown.grace_period"
     )
 

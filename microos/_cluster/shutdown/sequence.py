@@ -1,10 +1,10 @@
-"""Graceful shutdown: finish the work, hand over the data, move leadership and vote, depart.
+"""The steps of a graceful shutdown, from draining calls to leaving the cluster.
 
     reject new calls and announce the shutdown
-    application code ends (`leases.py`)       ┐ concurrently   shutdown.grace_period
+    application code exits (`leases.py`)      ┐ concurrently   shutdown.grace_period
     data moves to other nodes (`handover.py`) ┘                while it makes progress
-    features clean up (`on_leave`); whatever the application still wrote moves, too
-    leadership and, if need be, the Raft vote move           `vote_handover.py`
+    features clean up (`on_leave`); any late writes are handed over too
+    leadership and, if necessary, the Raft vote move         `vote_handover.py`
     gossip announces the departure, and all links close
 
 `abort` cuts the waits for application code and for data short.
@@ -34,9 +34,7 @@ POLL_INTERVAL = 0.05
 """Seconds between polls of the handovers."""
 
 CLEANUP_TIMEOUT = 15.0
-"""The total number of seconds for the `on_leave` tasks, in case one hangs. They hold no user
-data.
-"""
+"""Seconds allowed for all `on_leave` tasks together. Cutting them short loses no user data."""
 
 SPREAD_TIMEOUT = 5.0
 """Seconds to wait for gossip to spread the departure."""
@@ -82,7 +80,7 @@ class ShutdownSequence:
         telemetry.follow(LeaveCompleted, self._departure_spread)
 
     def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
-        """Run `task` when a shutdown begins, to end application code.
+        """Run `task` when a shutdown begins, to stop application code.
 
         All such tasks run concurrently. Each receives the end of the grace period on the node's
         clock and must return soon after it. An aborted shutdown cancels them.

@@ -88,7 +88,7 @@ class VoteHandover:
 
     @property
     def deadline(self) -> float:
-        """When to give up, on the node's clock. It moves while other nodes catch up."""
+        """When to give up, on the node's clock. It is extended while other nodes catch up."""
         timeout = LEAVE_TIMEOUT if self._is_permanent else STOP_TIMEOUT
         timeout = max(timeout, 3 * self._settings.raft.election_timeout_max)
         stall_timeout = max(timeout, self._settings.shutdown.stall_timeout)

@@ -8,7 +8,7 @@ To the cluster, a takeover is an ordinary restart of that member, so the applica
 never changes its identity or role. Only the holder of the directory's lock can create a cluster,
 which rules out a second one however many workers start simultaneously.
 
-`_cluster/workers/siblings.py` has the files and locks behind this.
+`siblings.py` implements the underlying files and locks.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class DirectorySharing:
             disk = await SystemDisk.acquire(self._siblings.directory)
         except StorageError as error:
             if error.reason == "locked":
-                return  # A sibling was faster.
+                return  # A sibling got there first.
             raise
         try:
             settings = self.member_settings.replace(ring={"participate": False})
@@ -141,8 +141,7 @@ class DirectorySharing:
         """Use the live siblings as seeds for `node` and, if it's the member, clean up dead ones.
 
         Every process publishes its address before it reads those of the others, so of any two
-        processes at
-        least one finds the other.
+        processes at least one finds the other.
         """
         clock, changed = node.runtime.clock, trio.Event()
         node.members.on_change(lambda: changed.set())

@@ -403,10 +403,8 @@ def parent_server() -> int | None:
     """Return the PID of the server that this process is a worker of, or None if it isn't one.
 
     A worker is started by `multiprocessing` (uvicorn) or forked from the same application
-    (gunicorn,
-    Celery). Shells, systemd and pytest-xdist exec their children instead, and those are unrelated
-    to
-    each other.
+    (gunicorn, Celery). Shells, systemd and pytest-xdist exec their children instead, and those are
+    unrelated to each other.
     """
     if any(runner in sys.modules for runner in TEST_RUNNERS):
         return None
@@ -430,8 +428,7 @@ def has_reached_request_limit() -> bool:
     """Return whether the server is recycling this worker, and will therefore start another.
 
     Neither gunicorn nor uvicorn exposes this to the application, so we inspect the object that
-    handles
-    SIGTERM.
+    handles SIGTERM.
     """
     server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     with suppress(AttributeError, TypeError):
