@@ -40,16 +40,20 @@ LIMIT = 300
 TARGETS: Sequence[Callable[[int], object]] = (
     test_changed_messages_raise_only_protocol_errors,
     test_changed_packets_raise_only_protocol_errors,
-    lambda seed: trio.run(storage.test_changed_files_are_damaged_or_have_an_earlier_state, seed),
+    lambda seed: trio.run(
+        storage.test_modified_files_are_reported_corrupt_or_recover_an_earlier_state, seed
+    ),
     gossip.test_no_message_breaks_an_invariant.hypothesis.inner_test,
-    gossip.test_members_agree_after_nonsense_about_them,
+    gossip.test_members_converge_after_bogus_updates_about_them,
     raft.test_any_message_of_any_node_is_processed_without_an_exception,
-    lambda seed: raft.test_nonsense_of_a_learner_or_a_stranger_breaks_no_promise(seed, "x"),
-    bootstrap.test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap,
-    ring.test_no_request_or_answer_stops_the_core,
-    rpc.test_nonsense_raises_only_protocol_errors,
+    lambda seed: raft.test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
+        seed, "x"
+    ),
+    bootstrap.test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap,
+    ring.test_no_request_or_response_crashes_the_core,
+    rpc.test_malformed_input_raises_only_protocol_errors,
     machines.test_no_command_crashes_the_state_machines,
-    node.test_a_node_survives_nonsense_on_every_channel,
+    node.test_a_node_survives_malformed_input_on_every_channel,
     lambda seed: runs.test_guarantees_hold_while_a_member_sends_random_messages(
         seed, "node" if seed % 4 == 0 else "cores"
     ),

@@ -1,4 +1,4 @@
-"""The state machine of accounts: random commands, compared with a simple model."""
+"""The account state machine, checked against a reference model with random commands."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from microos.raft.machine import CommandRejected
 ABOUT = AuditContext(0, "ann", "n0")
 NAMES = ("ann", "web", "billing")
 PAUSES = (0, 1, 300, ACCESS_TOKEN_TTL_MAX, 10 * 24 * 3600)
-"""Between two commands [s]."""
+"""Possible delays between two commands, in seconds."""
 
 
 def secret(number: int) -> bytes:
@@ -58,7 +58,7 @@ def secret(number: int) -> bytes:
 
 
 class Log:
-    """Applies commands to a machine, which is replaced by a restored copy from time to time."""
+    """Applies commands to a state machine, periodically replacing it with a restored snapshot."""
 
     def __init__(self) -> None:
         self.machine = AuthMachine()
@@ -82,7 +82,7 @@ class Log:
     def authorize(
         self, number: int, client: str, user: str, *, age: int = 0
     ) -> AuthResult | CommandRejected:
-        """Issue a code for a user, as a node does that has missed `age` changes."""
+        """Issue a code for a user from a node that is `age` changes behind."""
         valid_from = self.machine.accounts.get(user, StoredAccount(user)).valid_from - age
         code = AuthorizationCode(secret(number), client, user, ("read",), "https://x", "challenge")
         code = msgspec.structs.replace(code, valid_from=max(0, valid_from))
@@ -93,22 +93,22 @@ class Login:
     def __init__(self, client: str, user: str, token: int, ends: int) -> None:
         self.client, self.user, self.token, self.ends = client, user, token, ends
         self.repeatable = (-1, 0)
-        """The token that may be used once more, and until when [s]."""
+        """The token that may be reused once, and the end of its grace period."""
 
 
 class Model:
-    """The same rules, written as simply as possible. Codes and tokens are numbers."""
+    """A reference model of the state machine, with integers for codes and tokens."""
 
     def __init__(self) -> None:
         self.log = Log()
         self.disabled: dict[str, bool] = {}
-        """By name: all accounts."""
+        """All accounts, by name."""
         self.codes: list[tuple[str, str, int]] = []
-        """Client, user and end of each code that was ever issued."""
+        """The client, user and expiry time of every code ever issued."""
         self.used: dict[int, str] = {}
-        """By code: its login."""
+        """The login that each code started."""
         self.tokens: list[tuple[str, str]] = []
-        """Login and client of each refresh token that was ever issued."""
+        """The login and client of every refresh token ever issued."""
         self.spent: set[int] = set()
         """The refresh tokens that have been exchanged for new ones."""
         self.logins: dict[str, Login] = {}
@@ -131,10 +131,10 @@ class Model:
         assert isinstance(answer, CommandRejected) == (name in self.disabled)
         if name not in self.disabled:
             self.disabled[name] = False
-            self.end_all(name)  # Codes of a client that did not exist.
+            self.end_all(name)  # Invalidate codes issued to this client before it existed.
 
     def change(self, one: int, two: int) -> None:
-        """Disable or enable an account, also with an outdated version."""
+        """Disable or enable an account, sometimes with a stale version."""
         name, disabled = NAMES[one % 3], two % 5 == 0
         present = self.log.machine.accounts.get(name, StoredAccount(name))
         account = StoredAccount(
@@ -171,7 +171,7 @@ class Model:
         return all(not self.disabled.get(name, True) for name in names)
 
     def authorize(self, one: int, two: int) -> None:
-        """Issue a code, also on a node that does not know the last change of the user."""
+        """Issue a code, sometimes from a node that has missed the user's latest change."""
         client, user = NAMES[one % 3], NAMES[two % 3]
         answer = self.log.authorize(len(self.codes), client, user, age=two == 0)
         assert isinstance(answer, AuthCommandApplied) == (user in self.disabled and two != 0)
@@ -238,7 +238,7 @@ class Model:
         self.logins.pop(id, None)
 
     def other(self, one: int, two: int) -> None:
-        """Send commands about keys and rules."""
+        """Submit commands that change keys and policy rules."""
         newest = next(reversed(self.log.machine.keys), "")
         after = newest if one % 4 else "another"
         self.log.do(
@@ -261,7 +261,7 @@ ACTIONS = {
     "revoke": 1,
     "other": 1,
 }
-"""How often each is chosen."""
+"""The relative weight of each action."""
 
 
 @pytest.mark.seeds(6)
@@ -275,7 +275,7 @@ def test_random_commands_have_the_same_results_as_a_simple_model(seed: int) -> N
 
 
 @given(st.binary(max_size=60))
-def test_commands_that_cannot_be_decoded_are_refused(command: bytes) -> None:
+def test_commands_that_cannot_be_decoded_are_rejected(command: bytes) -> None:
     log = Log()
     log.do(CreateAccount(ABOUT, StoredAccount("ann")))
 
@@ -284,11 +284,11 @@ def test_commands_that_cannot_be_decoded_are_refused(command: bytes) -> None:
     assert list(log.machine.accounts) == ["ann"]
 
 
-def test_a_revocation_outlives_every_token_that_it_ends() -> None:
+def test_a_revocation_outlives_every_token_that_it_revokes() -> None:
     log = Log()
     log.do(RevokeAccess(ABOUT, "token"))
 
-    # The token was issued by a node whose clock is fast, and is checked where it is slow.
+    # The issuing node's clock is fast and the verifying node's clock is slow.
     log.now = ACCESS_TOKEN_TTL_MAX + 59
     log.do(SetPolicyMode(ABOUT, "off"))
     assert "token" in log.machine.revoked
@@ -297,7 +297,7 @@ def test_a_revocation_outlives_every_token_that_it_ends() -> None:
     assert "token" not in log.machine.revoked
 
 
-def test_a_replaced_key_is_kept_until_its_last_token_has_ended() -> None:
+def test_a_replaced_key_is_kept_until_its_last_token_has_expired() -> None:
     log = Log()
     log.now = 1
     for id, after in (("old", ""), ("new", "old"), ("late", "old")):
@@ -312,7 +312,7 @@ def test_a_replaced_key_is_kept_until_its_last_token_has_ended() -> None:
 
 
 def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
-    """`Log` checks them after each command."""
+    """`Log` checks the invariants after each command."""
     log = Log()
     for id, after in (("old", ""), ("new", "old"), ("old", "new")):
         log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(32), b""), after))
@@ -370,7 +370,7 @@ def test_one_user_cannot_keep_others_from_logging_in(monkeypatch: pytest.MonkeyP
     assert isinstance(log.do(exchange), LoginGranted)
 
 
-def test_one_user_cannot_end_the_logins_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_user_cannot_log_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOGINS_MAX", LOGINS_PER_ACCOUNT + 2)
     log = Log()
     for name in ("web", "ann", "bob"):
@@ -385,7 +385,9 @@ def test_one_user_cannot_end_the_logins_of_others(monkeypatch: pytest.MonkeyPatc
     assert "ann-0" in log.machine.logins
 
 
-def test_logins_do_not_remove_other_changes_from_the_audit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logins_do_not_evict_other_changes_from_the_audit_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "ACCOUNT_CHANGES", 5)
     log = Log()
     for name in ("web", "ann"):

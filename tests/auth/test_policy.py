@@ -1,4 +1,4 @@
-"""Decisions of the rules: a table of cases, and a naive model."""
+"""Policy decisions, checked against a table of cases and a reference model."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def deny(resource: str, scope: str = ANYONE, source: str = "*", priority: int = 
 
 
 NO_RULE = (allow("other.endpoint"),)
-"""No rule for the resource, but one about calls."""
+"""The policy has a rule about calls, but none for this resource."""
 
 OK, FORBIDDEN, UNKNOWN = "", "forbidden", "unauthenticated"
 
@@ -100,7 +100,7 @@ def refusal(
     scope: str | None = None,
     public: bool = False,
 ) -> str:
-    """Return the reason of the error for a call of the service `shop`; empty if it is allowed."""
+    """Return the reason that a call to the `shop` service is denied, or "" if it is allowed."""
     refused: list[AccessDenied] = []
     access = Authorizer("", refused.append)
     access.replace(rules, mode)
@@ -111,7 +111,7 @@ def refusal(
         return error.reason
     scopes = None if identity is None else identity.scopes
     decision = access.policy.decide(resource, "shop", scopes, scope=scope, public=public)
-    # In permissive mode, a refusal is only reported.
+    # Permissive mode only reports denials.
     assert bool(refused) == (mode == "permissive" and not decision.allowed)
     return OK
 
@@ -162,7 +162,7 @@ def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:
     assert copy_context().run(of_command) == ["ann", ""]
 
 
-# A naive model.
+# Reference model.
 
 
 def fits(pattern: str, text: str) -> bool:
@@ -221,7 +221,7 @@ def test_decisions_equal_those_of_a_naive_model(
     rules: list[Rule], asked: list[tuple[str, str, set[str] | None]]
 ) -> None:
     policy = CompiledPolicy(rules)
-    for resource, source, scopes in [*asked, *asked]:  # The second time from the cache.
+    for resource, source, scopes in [*asked, *asked]:  # The second round is served from the cache.
         held = None if scopes is None else frozenset(scopes)
         found = policy.decide(resource, source, held)
         assert found.allowed == decide(rules, resource, source, scopes), (resource, source, scopes)

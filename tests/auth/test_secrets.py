@@ -1,4 +1,4 @@
-"""Limits on guesses of secrets."""
+"""Brute-force protection for secrets."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
         assert sorted(set(found)) == ["invalid_client", "rate_limit"]
         assert len(compared) < FAILURE_BURST + secrets.HASHES_MAX
 
-        # The account is locked for this client only, and not for long.
+        # The lockout is brief and applies only to this client.
         found.clear()
         await attempt("right")
         await node.auth.issue("billing", "right", address="10.0.0.1")
@@ -64,7 +64,7 @@ def test_long_names_of_unknown_accounts_are_not_kept() -> None:
     assert sum(len(name) for name, _ in guesses._due) < 1000
 
 
-def test_wrong_secrets_are_forgotten_one_by_one() -> None:
+def test_failed_attempts_expire_one_by_one() -> None:
     guesses = GuessLimiter()
     for _ in range(FAILURE_BURST):
         guesses.check("Ann", "10.0.0.1", 0.0)

@@ -1,4 +1,4 @@
-"""Access tokens: only those that this cluster has signed are valid, and only for a while."""
+"""Access tokens are valid only if this cluster signed them and they haven't expired."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Issuer:
         return self.tokens.sign(self.account, ["read"], key=self.key, keyring=KEYRING, **options)
 
     def signed(self, header: dict[str, Any] | None = None, **claims: Any) -> str:
-        """Return a token with other claims or another header, signed with the right key."""
+        """Return a correctly signed token with modified claims or header."""
         head, body, _ = self.token().split(".")
         seed = KEYRING.decrypt_value(self.key.encrypted_key)
         private = {"kty": "OKP", "crv": "Ed25519", "x": text(self.key.public), "d": text(seed)}
@@ -78,7 +78,7 @@ def joined(header: dict[str, Any], body: str, signature: bytes) -> str:
 
 
 def with_hmac(issuer: Issuer) -> str:
-    """Return a token that is signed with the public key as the secret of HMAC."""
+    """Return a token that uses the public key as its HMAC secret (algorithm confusion)."""
     _, body, _ = issuer.token().split(".")
     header = {"alg": "HS256", "typ": "at+jwt", "kid": issuer.key.id}
     start = joined(header, body, b"")[:-1]
@@ -91,7 +91,7 @@ def unsigned(issuer: Issuer) -> str:
 
 
 def with_own_key(issuer: Issuer) -> str:
-    """Return a token whose header contains the key that has signed it."""
+    """Return a token that embeds its own signing key in the header."""
     stranger = Issuer(seed=7)
     public = {"kty": "OKP", "crv": "Ed25519", "x": text(stranger.key.public)}
     return stranger.signed({"kid": issuer.key.id, "jwk": public})
@@ -116,7 +116,7 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
 
 
 @pytest.mark.parametrize("name", INVALID)
-def test_forged_and_foreign_tokens_are_refused(name: str) -> None:
+def test_forged_and_foreign_tokens_are_rejected(name: str) -> None:
     issuer, (why, make) = Issuer(), INVALID[name]
 
     for _ in range(2):
@@ -130,7 +130,7 @@ ISSUED = COMMON.token()
 
 
 @given(st.integers(0, 2), st.integers(0, 1 << 12))
-def test_a_token_with_one_changed_bit_is_refused(number: int, bit: int) -> None:
+def test_a_token_with_one_changed_bit_is_rejected(number: int, bit: int) -> None:
     parts = ISSUED.split(".")
     data = bytearray(urlsafe_b64decode(parts[number] + "=="))
     data[bit // 8 % len(data)] ^= 1 << bit % 8
@@ -148,12 +148,12 @@ def test_a_token_with_one_changed_bit_is_refused(number: int, bit: int) -> None:
         lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from(["alg", "kid"]), inner),
     ).map(lambda header: f"{text(json.dumps(header).encode())}.{ISSUED.partition('.')[2]}")
 )
-def test_malformed_tokens_are_refused(token: str) -> None:
+def test_malformed_tokens_are_rejected(token: str) -> None:
     with pytest.raises(UnauthorizedError):
         COMMON.tokens.verify(token)
 
 
-def test_a_token_is_valid_until_its_end_plus_the_leeway() -> None:
+def test_a_token_is_valid_until_its_expiry_plus_the_leeway() -> None:
     issuer = Issuer()
     token = issuer.token(ttl=900)
 
@@ -166,7 +166,7 @@ def test_a_token_is_valid_until_its_end_plus_the_leeway() -> None:
         issuer.tokens.verify(token)
 
 
-def test_a_cached_token_ends_with_its_revocation_and_with_its_key() -> None:
+def test_a_cached_token_is_invalidated_by_revocation_and_by_key_removal() -> None:
     issuer = Issuer()
     token, other = issuer.token(id="t1"), issuer.token(id="t2")
     for each in (token, other):
@@ -184,7 +184,7 @@ def test_a_cached_token_ends_with_its_revocation_and_with_its_key() -> None:
         issuer.tokens.verify(other)
 
 
-def test_introspection_calls_only_valid_access_tokens_active() -> None:
+def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
     issuer = Issuer()
     operator = StoredAccount("operator", scopes=("admin:read",))
     node = SimpleNamespace(

@@ -1,4 +1,4 @@
-"""One timer serves a deadline that moves."""
+"""An alarm tracks a moving deadline with a single timer."""
 
 from __future__ import annotations
 

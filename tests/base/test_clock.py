@@ -1,4 +1,4 @@
-"""`SystemClock` on trio's mock clock. Its behaviour defines the contract of every `Clock`."""
+"""`SystemClock` on trio's mock clock. Its behavior defines the contract of every `Clock`."""
 
 from __future__ import annotations
 
@@ -96,5 +96,5 @@ async def test_timer_exception_propagates_to_the_nursery_of_its_task(
     assert raised.group_contains(IndexError)
 
 
-async def test_wall_time_counts_from_1970(clock: Clock) -> None:
+async def test_wall_time_is_unix_time(clock: Clock) -> None:
     assert clock.wall() > 1.7e9

@@ -1,4 +1,4 @@
-"""Our MessagePack encoding is compatible with the package `msgpack`."""
+"""Our MessagePack encoding is compatible with the `msgpack` package."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from microos._base.deadlines import BUCKETS_MIN, DeadlineQueue
 times = st.floats(0.0, 1e6) | st.integers(0, 300).map(lambda tick: tick * 0.01)
 
 
-def test_due_returns_oldest_tick_first_then_in_order_of_adding() -> None:
+def test_due_returns_oldest_tick_first_then_in_insertion_order() -> None:
     deadlines: DeadlineQueue[str] = DeadlineQueue()
     for key, at in (("c", 2.0), ("a", 1.001), ("b", 1.004), ("later", 2.001)):
         deadlines.add(key, at)
@@ -74,7 +74,7 @@ def test_deadlines_expire_at_most_one_tick_late(tick: float, at: float) -> None:
 
 
 class CompareWithList(RuleBasedStateMachine):
-    """Compares `DeadlineQueue` with a plain list of (tick, order of adding, deadline)."""
+    """Compares `DeadlineQueue` with a plain list of (tick, insertion order, deadline)."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A watch gives the current state first and always ends on the newest one."""
+"""A watch yields the current state first and always converges on the latest one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import trio.testing
 from microos._base.watch import WatchRegistry
 
 
-async def test_a_watch_gives_the_current_state_first_then_only_the_newest() -> None:
+async def test_a_watch_yields_the_current_state_first_then_only_the_latest() -> None:
     watches = WatchRegistry()
     state = [1]
     async with watches.watch("a", lambda: state[0]) as states:
@@ -35,7 +35,7 @@ async def test_a_cancelled_wait_loses_no_change(autojump_clock: trio.testing.Moc
         assert await anext(states) == 1
 
 
-async def test_a_watch_is_entered_once() -> None:
+async def test_a_watch_can_be_entered_only_once() -> None:
     watches = WatchRegistry()
     watch = watches.watch("a", lambda: 1)
     async with watch:

@@ -1,4 +1,4 @@
-"""Disturbances around a situation that operators meet."""
+"""Background load and message loss for tests of operational scenarios."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.sim.scenario import Cluster
 
 
 def disturb(cluster: Cluster, *, loss: float = 0.02) -> None:
-    """Lose messages from now on, and let clients use the store and events on all nodes."""
+    """Start dropping messages, and run KV and event clients on all nodes."""
     cluster.set_fault_profile(loss=loss)
     cluster.start_soon(partial(_use_often, cluster))
 
@@ -25,7 +25,7 @@ async def _use_often(cluster: Cluster) -> None:
 
 
 async def _use(node: Node, value: int) -> None:
-    """Write once. The task ends with the process of its node."""
+    """Perform one write, in a task that exits when the node's process does."""
     with suppress(MicroosError):
         await node.kv.bucket("load", int).put(str(value % 10), value, timeout=2.0)
         await node.event.topic("load", int).publish(value, timeout=2.0)

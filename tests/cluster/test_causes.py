@@ -1,6 +1,6 @@
-"""The status and the log give the true cause if a node cannot take part, or cannot write.
+"""Status and logs report the root cause when a node can't participate or can't write.
 
-Also: clusters and processes that could be mistaken for each other.
+Also covers clusters and processes that could be mistaken for each other.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 def logged(cluster: Cluster, number: int, since: float = 0.0) -> list[str]:
-    """Return why a node has logged that it is not ready."""
+    """Return the reasons that a node has logged for not being ready."""
     return [
         note.what.reason
         for note in cluster.notes
@@ -46,11 +46,11 @@ async def opened(cluster: Cluster, *numbers: int) -> None:
         await cluster.machines[number].opened.wait()
 
 
-# Without a majority.
+# Loss of quorum.
 
 
 @pytest.mark.seeds(1)
-def test_the_missing_voters_are_named_until_they_return(seed: int) -> None:
+def test_the_missing_voters_are_reported_until_they_return(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         chance = cluster.sim.random("victims")
@@ -70,7 +70,7 @@ def test_the_missing_voters_are_named_until_they_return(seed: int) -> None:
         with pytest.raises(NoQuorumError, match="2 of 3 voters are missing"):
             await cluster[last].config.set("orders", 1, timeout=1.0)
 
-        # After a restart, only the files of the survivor name them.
+        # After a restart, their names are known only from the survivor's files.
         cluster.crash(last)
         cluster.start(last)
         await opened(cluster, last)
@@ -91,7 +91,7 @@ def test_the_missing_voters_are_named_until_they_return(seed: int) -> None:
             assert "the majority is lost: 2 of 3 voters have returned without their data" in reason
             assert "run `microos-node recover`" in reason
             assert logged(cluster, last)[-1] == reason
-            # The others do not create another cluster.
+            # The others don't bootstrap a second cluster.
             assert len({node.statistics().cluster for node in cluster.nodes}) == 1
 
     run_cluster(scenario, 3, seed=seed)
@@ -116,7 +116,7 @@ def test_nodes_that_all_have_new_addresses_name_the_old_seeds() -> None:
     run_cluster(scenario, 3, seed=4)
 
 
-def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
+def test_a_starting_node_does_not_log_old_changes_as_new() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         cluster.crash(1)
@@ -125,8 +125,8 @@ def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
         await cluster.ready()
         await cluster.sleep(15.0)
         begun = cluster.now
-        cluster.start(1)  # It has missed some changes,
-        cluster.start(4)  # and this one all of them.
+        cluster.start(1)  # This node has missed some changes.
+        cluster.start(4)  # This one has missed all of them.
         await opened(cluster, 1, 4)
         await cluster.ready()
 
@@ -151,7 +151,7 @@ def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_lost_copies_are_an_error_unless_the_node_has_always_been_alone(nodes: int) -> None:
+def test_lost_replicas_are_an_error_unless_the_node_has_always_been_alone(nodes: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].kv._wait_ready()
@@ -170,7 +170,7 @@ def test_lost_copies_are_an_error_unless_the_node_has_always_been_alone(nodes: i
     run_cluster(scenario, nodes, seeds=1)
 
 
-def test_a_disk_that_is_full_before_there_is_a_cluster_is_reported() -> None:
+def test_a_disk_that_is_full_before_bootstrap_is_reported() -> None:
     async def scenario(cluster: Cluster) -> None:
         await opened(cluster, 0)
         victim = cluster.machines[0]
@@ -242,12 +242,13 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
 
 @pytest.mark.operations
 @pytest.mark.seeds(1)
-def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
+def test_the_later_of_two_processes_with_the_same_id_exits(seed: int) -> None:
     said: list[str] = []
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        disturb(cluster, loss=0.0)  # The copy lives so briefly that a lost message hides it.
+        # The duplicate is so short-lived that one lost message would hide it.
+        disturb(cluster, loss=0.0)
         chance = cluster.sim.random("copy")
         number = chance.randrange(4)
         original, copied = cluster.machines[number], cluster.machines[4]

@@ -1,4 +1,4 @@
-"""Upgrades: features of a newer version are used only once all members know them."""
+"""Rolling upgrades: new features are enabled only once all members support them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
     run_cluster(scenario, 3, seed=seed)
 
 
-def test_a_node_that_is_too_old_for_the_log_ends_and_says_so(
+def test_a_node_that_is_too_old_for_the_log_exits_and_reports_why(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:

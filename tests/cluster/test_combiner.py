@@ -1,4 +1,4 @@
-"""Updates of one key on one node are each applied once, and no caller affects another."""
+"""Combined updates of a key are each applied once, and callers don't affect each other."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from microos.errors import (
 )
 
 State = tuple[int, ...]
-"""The numbers of the applied updates, in order."""
+"""The IDs of the applied updates, in order."""
 
 TOO_LARGE = 100_000
-"""The store refuses the results of updates from this number on."""
+"""The store rejects the result of any update with this ID or a higher one."""
 
 
 class Register:
@@ -140,20 +140,24 @@ async def test_each_acknowledged_update_is_applied_exactly_once(
                 users.start_soon(call, updates, register, one, chance)
 
     final = register.state
-    assert len(set(final)) == len(final), "an update took effect twice"
+    assert len(set(final)) == len(final), "an update was applied twice"
     position = {number: at for at, number in enumerate(final)}
     acknowledged = [one for one in calls if one.outcome == "ok"]
     for one in acknowledged:
         assert (*one.saw, one.number) == final[: position[one.number] + 1]
     for one in calls:
         if isinstance(one.outcome, SeenError):
-            assert one.saw == final[: len(one.saw)], "it saw what never was"
+            assert one.saw == final[: len(one.saw)], (
+                "an update saw a state that was never committed"
+            )
         if isinstance(one.outcome, (SeenError, UnavailableError, LimitError)):
             assert one.number not in position
         if one.number >= TOO_LARGE:
             assert one.outcome != "ok"
         else:
-            assert not isinstance(one.outcome, LimitError), "it paid for another's value"
+            assert not isinstance(one.outcome, LimitError), (
+                "an update failed because of another caller's value"
+            )
     for one in acknowledged:
         later = [other for other in acknowledged if other.begun > one.ended]
         assert all(position[one.number] < position[other.number] for other in later)
@@ -162,7 +166,7 @@ async def test_each_acknowledged_update_is_applied_exactly_once(
     assert not updates._queues
 
 
-async def test_200_updates_at_once_cost_two_writes(
+async def test_200_concurrent_updates_take_two_writes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     register = Register(Random(1), faults=False)
@@ -176,7 +180,7 @@ async def test_200_updates_at_once_cost_two_writes(
     assert register.writes <= 2
 
 
-async def test_the_interval_joins_single_updates_and_does_not_delay_callers_that_continue(
+async def test_the_interval_batches_isolated_updates_without_delaying_back_to_back_callers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     register = Register(Random(1), faults=False)
@@ -201,7 +205,7 @@ async def test_the_interval_joins_single_updates_and_does_not_delay_callers_that
     assert register.state == tuple(range(260))
 
 
-async def test_a_value_that_is_refused_costs_only_its_own_caller(
+async def test_a_rejected_value_fails_only_its_own_caller(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     register = Register(Random(1), faults=False)
@@ -240,7 +244,7 @@ async def test_slow_functions_let_other_tasks_run(
     assert register.writes == 10
 
 
-async def test_a_function_sees_the_context_of_its_caller_and_a_refusal_writes_nothing(
+async def test_a_function_sees_the_context_of_its_caller_and_a_rejection_writes_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     caller: ContextVar[str] = ContextVar("caller")
@@ -263,7 +267,7 @@ async def test_a_function_sees_the_context_of_its_caller_and_a_refusal_writes_no
     assert register.released == register.reads
 
 
-async def test_an_update_that_always_conflicts_ends_at_its_deadline(
+async def test_an_update_that_always_conflicts_fails_at_its_deadline(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     register = Register(Random(1), faults=False)

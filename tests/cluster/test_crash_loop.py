@@ -1,4 +1,4 @@
-"""A process that crashes again and again, beside sound nodes."""
+"""A crash-looping process alongside healthy nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def test_a_crash_loop_blocks_no_key(seed: int) -> None:
         await cluster[0].wait_ready()
         bucket, pod = cluster[0].kv.bucket("carts"), cluster.machines[4]
         for crash in range(6):
-            # Without a data directory, each start is a new node. This one has a new address, too.
+            # Without a data directory, every restart is a new node. This one also gets a new
+            # address.
             pod.memory_disk = MemoryDisk()
             cluster.start(4, data_dir=None, bind=f"{pod.ip}:{8000 + crash}")
             await pod.opened.wait()

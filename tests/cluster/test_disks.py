@@ -1,4 +1,4 @@
-"""Whole nodes on disks that are small, slow or unreliable."""
+"""Complete nodes on small, slow or unreliable disks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def settings_with(**raft: float) -> Settings:
 
 
 def snapshots(cluster: Cluster, number: int) -> list[str]:
-    """Return the names of all snapshot files, unfinished ones too."""
+    """Return the names of all snapshot files, including incomplete ones."""
     return [n for n in cluster.machines[number].memory_disk.seen() if n.startswith("snap-")]
 
 
@@ -35,7 +35,7 @@ def snapshots(cluster: Cluster, number: int) -> list[str]:
 
 
 @pytest.mark.parametrize("snapshot_after_bytes", [4 * MIB, 64 * MIB])
-def test_config_writes_do_not_fill_a_disk_for_good(snapshot_after_bytes: int) -> None:
+def test_config_writes_do_not_permanently_fill_a_disk(snapshot_after_bytes: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         small = (cluster.leader() + 1) % 3
@@ -51,7 +51,7 @@ def test_config_writes_do_not_fill_a_disk_for_good(snapshot_after_bytes: int) ->
     run_cluster(scenario, 3, seed=1, settings=settings)
 
 
-def test_events_with_a_size_limit_do_not_fill_a_disk_for_good() -> None:
+def test_events_with_a_size_limit_do_not_permanently_fill_a_disk() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].event.retention(size=4 * MIB)
@@ -67,7 +67,7 @@ def test_events_with_a_size_limit_do_not_fill_a_disk_for_good() -> None:
     run_cluster(scenario, 1, seed=1)
 
 
-def test_space_is_free_soon_after_fewer_events_are_kept() -> None:
+def test_space_is_freed_soon_after_event_retention_is_reduced() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         topic = cluster[0].event.topic("photo.taken", bytes)
@@ -76,7 +76,7 @@ def test_space_is_free_soon_after_fewer_events_are_kept() -> None:
         await cluster.sleep(2.0)
 
         def files() -> list[int]:
-            """Return how many files with events each node has."""
+            """Return the number of event files on each node."""
             return [
                 sum(name.startswith("events-") for name in machine.memory_disk._names)
                 for machine in cluster.machines
@@ -101,7 +101,7 @@ def test_space_is_free_soon_after_fewer_events_are_kept() -> None:
     run_cluster(scenario, 3, seed=1, settings=settings_with(snapshot_after_bytes=5 * MIB))
 
 
-def test_events_stop_before_a_disk_has_no_room_for_config_and_locks() -> None:
+def test_events_are_rejected_before_the_disk_runs_out_of_space_for_config_and_locks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for machine in cluster.machines:
@@ -149,7 +149,7 @@ def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
     run_cluster(scenario, 3, seed=4)
 
 
-def test_a_snapshot_that_fails_is_reported_and_tried_again() -> None:
+def test_a_failed_snapshot_is_reported_and_retried() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         memory_disk = cluster.machines[0].memory_disk

@@ -1,4 +1,4 @@
-"""Every part of a node forgets the nodes that have left for good."""
+"""No component of a node retains state about nodes that have left permanently."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SETTINGS = replace(
 
 
 def dictionaries(root: object) -> Iterator[tuple[str, dict[Any, Any]]]:
-    """Yield (path, dictionary) for each dictionary reachable from an object of microos."""
+    """Yield (path, dictionary) for each dictionary reachable from a microos object."""
     seen: dict[int, object] = {}
     todo = [("", root)]
     while todo:
@@ -62,7 +62,7 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for _ in range(6):
-            # Without a data directory it has a new id each time.
+            # Without a data directory it has a new ID each time.
             cluster.start(2, ring=RingSettings(participate=False))
             await cluster.ready()
             victim = cluster[2]
@@ -81,7 +81,7 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
                 await cluster.sleep(0.5)
             cluster.machines[2].memory_disk = type(cluster.machines[2].memory_disk)()
         await cluster.sleep(60.0)
-        cluster.start(2)  # Failed dials are forgotten at the next new address.
+        cluster.start(2)  # Failed dials are pruned when the next new address appears.
         await cluster.ready()
         for number in (0, 1):
             for way, found in dictionaries(cluster[number]):

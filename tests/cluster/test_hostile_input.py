@@ -1,4 +1,4 @@
-"""A whole node answers well-formed nonsense on every channel and endpoint, and continues."""
+"""A node survives well-formed but invalid messages on every channel and endpoint."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ BODIES: list[Any] = [
     str,
     int,
 ]
-"""What endpoints of microos itself take, in any combination."""
+"""The argument names of the built-in endpoints, to be combined at random."""
 
 
-def test_a_member_cannot_end_the_session_of_another_one() -> None:
+def test_a_member_cannot_close_the_session_of_another_member() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         async with cluster[0].sync.lock("press"):
@@ -95,7 +95,7 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             deadline = faulty.runtime.clock.now() + 1.0
             with pytest.raises(RejectedError):
                 await faulty.calls.attempt(leader.node_id, SUBMIT, command, deadline)
-            most = (1 << 64) - 1  # The owner's next commands would be refused as repetitions.
+            most = (1 << 64) - 1  # The owner's next commands would be rejected as duplicates.
             foreign = encode(LogCommand(1, sessions[0], most, most - 1, b""))
             with pytest.raises(RejectedError, match="session"):
                 await faulty.calls.attempt(leader.node_id, SUBMIT, foreign, deadline)
@@ -103,7 +103,7 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             with pytest.raises(RemoteProtocolError):
                 leader.transport._frame(Channel.RAFT, faulty.node_id, faulty.local.boot, proposal)
 
-            # Neither can it keep one alive, or say that it has ended.
+            # Nor can it keep the session alive or report it as closed.
             answers: list[KeepAliveResponse] = []
             assert isinstance(faulty.log.group, MemberGroup)
             faulty.log.group.sessions._handle_response = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
@@ -113,14 +113,14 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             answer = encode(KeepAliveResponse(7, (), sessions))
             owner.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, answer)
 
-            await cluster.sleep(1.0)  # This would be cancelled.
+            await cluster.sleep(1.0)  # This would be cancelled if the session had been closed.
             assert {*sessions} <= {*group.machines.sessions()}
             assert answers[0] == KeepAliveResponse(1, (), ())
 
     run_cluster(scenario, nodes=3)
 
 
-def test_only_a_voter_can_end_an_epoch_that_works() -> None:
+def test_only_a_voter_can_end_a_healthy_epoch() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         assert await cluster[0].config.set("orders", 1) == 1
@@ -131,7 +131,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
         with pytest.raises(RejectedError, match="is not a voter"):
             await faulty.restore(await faulty.backup())
 
-        # It claims to have begun the next epoch, with the others as voters.
+        # It claims to have started the next epoch, with the others as voters.
         claim = encode(
             bootstrap.InitialCluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters)
         )
@@ -164,7 +164,7 @@ def test_a_false_announcement_does_not_keep_a_node_from_joining(announced: objec
 
 
 @pytest.mark.parametrize("fault", ["chunks", "position", "configuration", "state"])
-def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> None:
+def test_a_follower_rejects_a_snapshot_that_it_cannot_restore(fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         groups = [node._kernel.log.group for node in cluster.nodes]
@@ -197,7 +197,7 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
     run_cluster(scenario, nodes=3)
 
 
-def test_changes_of_many_invented_members_are_passed_on_together() -> None:
+def test_changes_of_many_fabricated_members_are_delivered_in_batches() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         kernel = cluster[0]._kernel
@@ -270,7 +270,7 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
 
 
 @pytest.mark.seeds(2)
-def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
+def test_a_node_survives_malformed_input_on_every_channel(seed: int) -> None:
     rng = random.Random(seed)
     stranger, boot = NodeId("f" * 32), BootId(77)
 

@@ -1,4 +1,4 @@
-"""Whole nodes: restarts, snapshots, bad disks, foreign clusters, leaving."""
+"""The node lifecycle: restarts, snapshots, disk failures, foreign clusters and leaving."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ SHORT_LOG = {"snapshot_after_entries": 20, "trailing_bytes": 500}
 
 
 class Steps(trio.abc.Instrument):
-    """Counts how often any task has run."""
+    """Counts the scheduling steps of all tasks."""
 
     count = 0
 
@@ -80,8 +80,8 @@ def test_other_tasks_run_while_a_node_applies_a_long_log(monkeypatch: pytest.Mon
 # Snapshots.
 
 
-def test_a_new_node_is_ready_although_a_snapshot_is_the_last_that_it_gets() -> None:
-    """The snapshot contains its own addition to the group, and no entry follows."""
+def test_a_new_node_becomes_ready_even_if_no_entry_follows_its_snapshot() -> None:
+    """The snapshot already contains the node's addition to the group."""
     settings = Settings.local(
         raft={"snapshot_after_entries": 1, "trailing_bytes": 0}, ring={"participate": False}
     )
@@ -120,7 +120,7 @@ def test_a_lagging_node_catches_up_by_a_snapshot_that_wakes_its_watches_and_lock
         cluster.start_soon(hold)
         await cluster.sleep(0.5)
         cluster.partition([lagging], others)
-        await cluster.sleep(20.0)  # Until connections and messages under way have timed out.
+        await cluster.sleep(20.0)  # Wait for connections and in-flight messages to time out.
         async with cluster[others[0]].sync.lock("ledger", ttl=1.0, wait=30.0) as lease:
             assert lost.is_set()
             for value in range(60):
@@ -135,7 +135,7 @@ def test_a_lagging_node_catches_up_by_a_snapshot_that_wakes_its_watches_and_lock
         await cluster[lagging].config.set("counter", 60)
         states = {node._kernel.log.digest() for node in cluster.nodes}
         await cluster.sleep(1.0)
-        assert len(states) <= 2  # One may be an entry behind, none is ahead.
+        assert len(states) <= 2  # A node may be one entry behind, but none is ahead.
 
     run_cluster(scenario, 3, seed=seed, settings=settings_with(**SHORT_LOG))
 
@@ -164,7 +164,7 @@ def test_a_node_restarts_from_a_snapshot_and_a_short_log() -> None:
     run_cluster(scenario, 3, seed=5, settings=settings_with(**SHORT_LOG))
 
 
-def test_a_snapshot_that_finds_a_full_disk_is_taken_later() -> None:
+def test_a_snapshot_is_retried_later_if_the_disk_is_full() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         lagging = (cluster.leader() + 1) % 3
@@ -191,7 +191,7 @@ def test_a_snapshot_that_finds_a_full_disk_is_taken_later() -> None:
     run_cluster(scenario, 3, seed=6, settings=settings_with(**SHORT_LOG))
 
 
-# Bad disks.
+# Disk failures.
 
 
 def first_log(cluster: Cluster, number: int) -> str:
@@ -200,7 +200,7 @@ def first_log(cluster: Cluster, number: int) -> str:
     )
 
 
-def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> None:
+def test_a_corrupt_log_is_set_aside_and_the_node_returns_under_a_new_id() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for value in range(30):
@@ -231,7 +231,7 @@ def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
     run_cluster(scenario, 3, seed=7, settings=settings_with(dead_after=5.0))
 
 
-def test_a_node_starts_without_its_damaged_list_of_members() -> None:
+def test_a_node_starts_despite_a_corrupt_member_file() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(
@@ -248,14 +248,14 @@ def test_a_node_starts_without_its_damaged_list_of_members() -> None:
     run_cluster(scenario, 3, seed=19)
 
 
-def test_a_full_disk_refuses_writes_keeps_reading_and_recovers() -> None:
+def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].config.set("ledger", "before")
         for number in range(3):
             cluster.disk(number, full=True)
         refused: list[MicroosError] = []
-        # The log first uses the space that it has allocated.
+        # The log first uses up its preallocated space.
         ballast = "x" * 900_000
         for value in range(40):
             try:
@@ -287,7 +287,7 @@ def test_a_full_disk_refuses_writes_keeps_reading_and_recovers() -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_failed_sync_ends_one_member_and_the_others_continue(leads: bool) -> None:
+def test_a_failed_fsync_stops_one_member_and_the_others_continue(leads: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         victim = cluster.leader() if leads else (cluster.leader() + 1) % 3
@@ -334,14 +334,14 @@ def test_a_node_with_another_label_never_joins_and_both_sides_count_it() -> None
         assert cluster[3].statistics().counters["links.wrong_cluster"] > 0
         seeds = [cluster[number].statistics().counters for number in range(3)]
         assert sum(counters["links.wrong_cluster"] for counters in seeds) > 0
-        # Each attempt is counted; one per minute is reported.
+        # Every attempt is counted, but only one per minute is reported.
         noted = [n for n in cluster.notes if isinstance(n.what, ForeignTraffic) and n.node < 3]
         assert 0 < len(noted) <= 3
 
     run_cluster(scenario, 4, seed=10, first=3)
 
 
-def test_two_clusters_founded_separately_never_merge() -> None:
+def test_two_clusters_bootstrapped_separately_never_merge() -> None:
     async def scenario(cluster: Cluster) -> None:
         addresses = cluster.seeds
         for number in range(6):
@@ -439,7 +439,7 @@ def test_a_node_that_stops_hands_its_keys_to_one_that_has_just_joined(seed: int)
     run_cluster(scenario, 2, seed=seed, first=1, seeds=1)
 
 
-def test_a_voter_that_leaves_is_replaced_at_once() -> None:
+def test_a_voter_that_leaves_is_replaced_immediately() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
@@ -462,7 +462,7 @@ def test_a_voter_that_leaves_is_replaced_at_once() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True], ids=["cancelled", "failed"])
-def test_the_end_of_the_block_leaves_the_cluster_unless_a_task_of_the_node_has_failed(
+def test_exiting_the_block_leaves_the_cluster_unless_a_node_task_has_failed(
     fails: bool,
 ) -> None:
     took: list[float] = []
@@ -511,7 +511,7 @@ def test_the_end_of_the_block_leaves_the_cluster_unless_a_task_of_the_node_has_f
 # Starts and restarts.
 
 
-def test_all_nodes_restarted_at_once_keep_config_and_tokens_rise() -> None:
+def test_a_full_restart_keeps_the_config_and_fencing_tokens_keep_increasing() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         tokens: list[int] = []
@@ -564,7 +564,7 @@ def test_a_restarted_node_replays_the_log_before_it_opens_and_reports_no_old_eve
     run_cluster(scenario, 3, seed=17)
 
 
-def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
+def test_a_duplicate_session_command_from_a_member_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         leader = cluster.leader()
@@ -594,20 +594,20 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
     run_cluster(scenario, 3, seed=18)
 
 
-def test_an_answered_command_does_not_wake_the_node_again() -> None:
+def test_a_completed_command_does_not_wake_the_node_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]._kernel
         group = node.log.group
         assert isinstance(group, MemberGroup)
-        # The task that waits for the answer has not run yet.
+        # The task that waits for the response has not run yet.
         group.consensus.requests.commands[0, 0] = PendingCommand(b"", lambda: None, result=b"")
         assert group.consensus.deadline > node.runtime.clock.now()
 
     run_cluster(scenario, nodes=1)
 
 
-def test_a_taken_port_is_an_error_that_says_what_to_do() -> None:
+def test_a_port_in_use_raises_an_error_that_names_the_remedy() -> None:
     said: list[UnavailableError] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -648,7 +648,7 @@ def test_a_node_without_reachable_seeds_keeps_trying_and_reports_it() -> None:
     run_cluster(scenario, 3, seed=15, first=1)
 
 
-def test_no_cluster_is_founded_before_all_seed_names_resolve() -> None:
+def test_no_cluster_is_bootstrapped_before_all_seed_names_resolve() -> None:
     seeds = tuple(f"host{number}:{PORT}" for number in range(3))
 
     async def scenario(cluster: Cluster) -> None:
@@ -667,7 +667,7 @@ def test_no_cluster_is_founded_before_all_seed_names_resolve() -> None:
     run_cluster(scenario, 3, seed=16, first=0)
 
 
-def test_a_single_name_as_seed_founds_no_cluster() -> None:
+def test_a_single_name_as_seed_bootstraps_no_cluster() -> None:
     async def scenario(cluster: Cluster) -> None:
         # The same name resolves to another machine on each node.
         cluster.hub.names["nodes"] = ("10.0.0.1",)
@@ -739,7 +739,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
     assert 0.0 <= late[0] < 0.001
 
 
-def test_errors_of_calls_contain_the_names_of_nodes() -> None:
+def test_call_errors_contain_node_names() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         there, here = cluster[1]._kernel.node_id, cluster[0]._kernel

@@ -1,4 +1,4 @@
-"""Exceptions of a user's `observe=` do not affect the node."""
+"""Exceptions from an application's `observe=` callback don't affect the node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def test_errors_of_an_observer_are_counted_and_do_not_stop_the_node(
     assert record.exc_info is not None
 
 
-async def test_without_an_observer_the_standard_library_logs(
+async def test_without_an_observer_events_go_to_standard_logging(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "microos")

@@ -1,4 +1,4 @@
-"""Layers, history, rollback and secrets of the config on one node."""
+"""Config layers, history, rollback and secrets on a single node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ABSENT = object()
 
 
 def on_one_node(test: Callable[[OneNode], Any]) -> None:
-    """Run an async function with a node. Property tests need a new one for each example."""
+    """Run an async function against a fresh node, which property tests need for each example."""
 
     async def run() -> None:
         async with trio.open_nursery() as nursery:
@@ -42,7 +42,7 @@ _values = st.recursive(
 
 
 def merged(layers: list[Any]) -> Any:
-    """Return the value that the layers give, lowest first, field by field."""
+    """Merge the layers field by field, lowest priority first."""
     maps: list[dict[str, Any]] = []
     for value in reversed(layers):
         if not isinstance(value, dict):
@@ -56,7 +56,7 @@ def merged(layers: list[Any]) -> Any:
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.just(ABSENT) | _values, min_size=5, max_size=5), st.randoms())
-def test_later_layers_win_field_by_field_in_any_order_of_loading(
+def test_later_layers_win_field_by_field_regardless_of_load_order(
     layers: list[Any], random: Random
 ) -> None:
     async def test(node: OneNode) -> None:
@@ -94,7 +94,7 @@ _edits = st.one_of(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(_edits, max_size=40))
-def test_a_rollback_makes_a_new_version_with_the_same_bytes(edits: list[Any]) -> None:
+def test_a_rollback_creates_a_new_version_with_the_same_bytes(edits: list[Any]) -> None:
     async def test(node: OneNode) -> None:
         config, versions = node.config, [b""]
         for edit, path, argument in edits:
@@ -148,7 +148,7 @@ async def test_earlier_versions_are_bounded_in_number_and_bytes(
     node.config._machine.check()
 
 
-async def test_a_secret_is_in_clear_only_for_applications_with_the_cluster_secret(
+async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secret(
     nursery: trio.Nursery,
 ) -> None:
     node = OneNode(nursery)
@@ -222,7 +222,7 @@ class Limits(msgspec.Struct):
         ),
     ],
 )
-async def test_texts_are_read_as_the_declared_type(
+async def test_strings_are_parsed_as_the_declared_type(
     nursery: trio.Nursery, of: Any, plain: Any, value: Any
 ) -> None:
     config = OneNode(nursery).config
@@ -262,7 +262,7 @@ async def test_a_change_names_the_layer_that_overrides_it(nursery: trio.Nursery)
     assert "overridden_by" not in used
 
 
-async def test_a_change_names_what_a_running_program_refuses() -> None:
+async def test_a_change_names_what_a_running_application_rejects() -> None:
     async with microos.open(settings=Settings.local()) as node:
         node.config.value("orders.limits", Limits)
 
@@ -276,7 +276,7 @@ async def test_a_change_names_what_a_running_program_refuses() -> None:
     assert "errors" not in right
 
 
-def test_variables_are_values_of_documents() -> None:
+def test_environment_variables_set_document_values() -> None:
     environment = {
         "MICROOS_CONFIG__FILES": "a.toml,b.toml",
         "MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE": "100",

@@ -173,7 +173,7 @@ def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
         b"\x91" * 100_000 + b"\xc0",
     ],
 )
-def test_invalid_values_are_all_refused_with_the_same_answer(data: bytes) -> None:
+def test_invalid_values_are_all_rejected_with_the_same_result(data: bytes) -> None:
     log = Log()
 
     answer = log.do(PutDocument("", "d", data))
@@ -218,7 +218,7 @@ def test_a_field_of_a_value_that_is_not_a_map_cannot_be_set(value: Any, kind: st
     assert field.message.startswith(f"config 'd.a' is {kind}, so 'd.a.b' cannot be set")
 
 
-def test_invalid_commands_are_refused() -> None:
+def test_invalid_commands_are_rejected() -> None:
     log = Log()
     log.put(5)
 
@@ -232,7 +232,7 @@ def test_invalid_commands_are_refused() -> None:
     assert log.value() == 5
 
 
-def test_growth_beyond_a_limit_is_refused_but_deleting_is_not(
+def test_growth_beyond_a_limit_is_rejected_but_deleting_is_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "DOCUMENT_MAX", 50)
@@ -250,7 +250,7 @@ def test_growth_beyond_a_limit_is_refused_but_deleting_is_not(
     assert isinstance(log.put(1, name="f"), DocumentWritten)
 
 
-def test_the_number_of_remembered_deletes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_tombstones_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DOCUMENTS_MAX", 2)
     log = Log()
     for name in ("a", "b", "c"):

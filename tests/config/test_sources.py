@@ -53,7 +53,7 @@ def source_of(config: Config, name: Path) -> ConfigSource:
 
 
 @pytest.mark.slow
-async def test_files_are_read_again_and_a_broken_one_keeps_its_last_good_values(
+async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
     tmp_path: Path,
 ) -> None:
     file, other, missing = tmp_path / "a.json", tmp_path / "b.toml", tmp_path / "c.yaml"
@@ -92,7 +92,7 @@ async def test_files_are_read_again_and_a_broken_one_keeps_its_last_good_values(
         other.write_text("[b]\nn = =\n")
         await eventually(lambda: "line 2" in source_of(config, other).error)
         assert config.get("b.n") == 0
-        other.write_text("")  # As a full disk leaves it.
+        other.write_text("")  # Truncate the file, as a full disk would.
         await eventually(lambda: "it is empty" in source_of(config, other).error)
         assert config.get("b.n") == 0
         assert source_of(config, missing).error == "No such file or directory"
@@ -111,7 +111,7 @@ async def test_files_are_read_again_and_a_broken_one_keeps_its_last_good_values(
 
 
 class Server:
-    """Serves one document with an ETag, and bad answers under other paths."""
+    """Serves one document with an ETag, and invalid responses at other paths."""
 
     def __init__(self) -> None:
         self.body, self.tag = b'{"a": 1}', '"1"'
@@ -168,7 +168,7 @@ def to_json(documents: Any) -> str:
 
 
 def to_toml(documents: Any) -> str:
-    """Write each document in one line."""
+    """Serialize each document on a single line."""
     lines = (f"{name} = {to_json(value)}" for name, value in documents.items())
     return "\n".join(lines).replace('": ', '" = ')
 
@@ -205,7 +205,9 @@ def test_every_reader_returns_the_documents_and_the_same_ones_until_they_change(
 
 
 @pytest.mark.slow
-async def test_every_source_gives_programs_the_same_values(tmp_path: Path, server: Server) -> None:
+async def test_every_source_gives_applications_the_same_values(
+    tmp_path: Path, server: Server
+) -> None:
     files = {kind: tmp_path / f"a.{kind}" for kind in WRITERS}
     settings = {
         "files": [str(path) for path in files.values()],
@@ -232,7 +234,7 @@ async def test_every_source_gives_programs_the_same_values(tmp_path: Path, serve
                 ]
 
 
-def test_a_url_is_sent_again_only_if_it_has_changed(server: Server) -> None:
+def test_a_url_is_downloaded_again_only_if_it_has_changed(server: Server) -> None:
     reader = UrlReader(f"{server.url}/a.json")
 
     first = reader.read()
@@ -243,7 +245,7 @@ def test_a_url_is_sent_again_only_if_it_has_changed(server: Server) -> None:
     assert server.statuses == [200, 304, 200]
 
 
-def test_redirects_size_and_time_of_a_url_are_limited(
+def test_url_sources_limit_redirects_size_and_time(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert UrlReader(f"{server.url}/hop/3").read() == {"a": encode(1)}

@@ -1,4 +1,4 @@
-"""Typed config values: every value that `set` accepts can be read again."""
+"""Typed config values: everything that `set` accepts round-trips."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class OneNode:
         self.access = Authorizer("", lambda refused: None)
         self.spawn = nursery.start_soon
         self._index = 0
-        # This object plays all the parts of the kernel.
+        # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.tasks = self
         self.machines = self.log = self.shutdown = self
         self.reencryption = SimpleNamespace(register=lambda task: None)
@@ -89,9 +89,7 @@ class OneNode:
         (bytes, b"\x00"),
     ],
 )
-async def test_a_value_that_was_set_comes_back(
-    nursery: trio.Nursery, of: Any, value: object
-) -> None:
+async def test_a_value_round_trips(nursery: trio.Nursery, of: Any, value: object) -> None:
     node = OneNode(nursery)
     handle = node.config.value("orders.limits", of)
 
@@ -110,7 +108,7 @@ async def test_a_value_that_was_set_comes_back(
         (Any, "\ud800", "cannot encode the value: a string contains a lone surrogate"),
     ],
 )
-async def test_a_value_of_the_wrong_type_is_refused(
+async def test_a_value_of_the_wrong_type_is_rejected(
     nursery: trio.Nursery, of: Any, value: object, found: str
 ) -> None:
     node = OneNode(nursery)

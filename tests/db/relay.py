@@ -1,4 +1,4 @@
-"""A relay in front of a real server, which tests can stop and start quickly."""
+"""A TCP relay in front of a real server, so that tests can simulate outages quickly."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.proc.processes import free_port
 
 
 class Relay:
-    """Passes connections on to a server on loopback."""
+    """Forwards connections to a server on loopback."""
 
     def __init__(self, server: int) -> None:
         self.port = free_port()
@@ -27,9 +27,9 @@ class Relay:
         self._run(self._accept, listener)
 
     def stop(self) -> None:
-        """Refuse connections, and break the present ones."""
+        """Refuse new connections and drop the open ones."""
         for each in self._sockets:
-            with suppress(OSError):  # The other side has closed it.
+            with suppress(OSError):  # The peer has closed the socket.
                 each.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
             thread.join()
@@ -43,7 +43,7 @@ class Relay:
         thread.start()
 
     def _accept(self, listener: socket.socket) -> None:
-        with suppress(OSError):  # It is stopped.
+        with suppress(OSError):  # The relay has been stopped.
             while True:
                 client, _ = listener.accept()
                 server = socket.create_connection(("127.0.0.1", self._server))

@@ -16,16 +16,16 @@ class Server:
         self.rows = Dictionary("", 0)
         self.password = ""
         self.cut_off: set[str] = set()
-        """The nodes that cannot reach it."""
+        """The nodes that can't reach the server."""
         self.deletes = True
-        """Whether it can delete rows."""
+        """Whether deleting rows succeeds."""
 
 
 SERVERS: dict[str, Server] = {}
 
 
 class Connection:
-    """Passes calls to the server."""
+    """Forwards calls to the server."""
 
     blocks = False
     has_transactions = True

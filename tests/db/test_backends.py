@@ -1,6 +1,6 @@
-"""The same tests for all kinds of databases.
+"""Conformance tests that run against every database backend.
 
-To test another one, add a function to `SERVERS` that starts it and yields its URL.
+To cover another backend, add a function to `SERVERS` that starts its server and yields the URL.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def memory() -> Iterator[str]:
 
 @contextmanager
 def third_party() -> Iterator[str]:
-    """Install a distribution that has nothing but an entry point."""
+    """Install a distribution that consists only of an entry point."""
     with TemporaryDirectory() as folder:
         info = Path(folder) / "third_party-1.0.dist-info"
         info.mkdir()
@@ -72,13 +72,13 @@ def mariadb() -> Iterator[str]:
 
 
 def real(server: Callable[[], AbstractContextManager[str]]) -> Any:
-    """Mark the tests of a server. One process runs all of them."""
+    """Mark a server's tests so that they all run in the same worker process."""
     marks = (pytest.mark.srv, pytest.mark.xdist_group(f"backend-{server.__name__}"))
     return pytest.param(server, marks=marks)
 
 
 def shared(name: str) -> Any:
-    """Use the server that all tests share. Those on the JVM take long to start."""
+    """Use the session-wide server, because JVM-based servers are slow to start."""
     marks = (pytest.mark.srv, pytest.mark.java, pytest.mark.xdist_group(name))
     return pytest.param(name, marks=marks, id=name)
 
@@ -89,7 +89,7 @@ SERVERS = [
 ]
 
 UNSORTED = ("CassandraBackend",)
-"""Backends that do not sort by id, unless the order is reversed."""
+"""Backends that sort by ID only when the order is reversed."""
 
 
 @pytest.fixture(scope="module", params=SERVERS, ids=lambda server: server.__name__)
@@ -129,7 +129,7 @@ def ids(database: Database, schema: TableDefinition, **search: Any) -> list[str]
     return found
 
 
-def test_a_write_needs_the_required_state(database: Database) -> None:
+def test_a_conditional_write_checks_its_precondition(database: Database) -> None:
     schema = TableDefinition("states", {"n": "integer"})
 
     assert database.read(schema, "a") is None
@@ -154,7 +154,7 @@ def test_a_write_needs_the_required_state(database: Database) -> None:
     assert (row.version, row.created, row.expires, row.data) == (second, first, NEVER, '{"n":2}')
     database.delete(schema, "a", second)
     assert database.read(schema, "a") is None
-    # A required version never matches a later record of the same id.
+    # An expected version never matches a recreated record with the same ID.
     assert put(database, schema, "a", {"n": 3}) > second
 
 
@@ -297,7 +297,7 @@ def test_paging_finds_each_remaining_record_once(
     assert {*before} & {*after} <= {*found}
 
 
-def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
+def test_values_must_have_the_type_of_their_field(database: Database) -> None:
     schema = TableDefinition("kinds", {"n": "integer", "s": "text"})
     put(database, schema, "a", {"n": 1, "s": "1"})
     put(database, schema, "a ", {"n": 2, "s": "1 "})
@@ -325,7 +325,7 @@ def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
             database.read(other, "a")
 
 
-def test_long_texts_are_found_by_their_beginning(database: Database) -> None:
+def test_long_strings_are_found_by_their_prefix(database: Database) -> None:
     schema = TableDefinition("texts", {"s": "text"})
     for id, text in (("a", "é" * 300 + "a"), ("b", "é" * 300 + "b"), ("c", "é" * 254)):
         put(database, schema, id, {"s": text})
@@ -346,24 +346,24 @@ def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     again = Database("test", database.backend, time.time)  # Another node.
     put(again, new, "2", {"a": "x", "b": True})
     put(again, new, "4", {"a": "x", "b": True})
-    put(database, old, "4", {"a": "y"})  # This node does not know the new field.
+    put(database, old, "4", {"a": "y"})  # This node's schema lacks the new field.
 
     assert ids(again, new, where={"a": "x"}) == ["1", "2"]
     assert ids(again, new, where={"b": True}) == ["2"]
     assert ids(again, new, where={"b": None}) == ["1", "4"]
     assert database.tables()["grown"] == {"a": "text", "b": "boolean"}
-    # The first node writes the values of the new field, too, once a program has declared it.
+    # The first node also indexes the new field once an application has declared it.
     assert ids(database, new, where={"b": True}) == ["2"]
     put(database, old, "3", {"a": "x", "b": True})
     assert ids(database, new, where={"b": True}) == ["2", "3"]
-    # After its next check, it does so for programs that do not declare the field, too.
+    # After its next check, it does so even for applications that don't declare the field.
     put(again, TableDefinition("grown", {"c": "integer"}), "5", {"c": 1})
     database.purge()
     put(database, TableDefinition("grown"), "6", {"c": 1})
     assert ids(again, new, where={"c": 1}) == ["5", "6"]
 
 
-def test_a_server_tells_its_time(database: Database) -> None:
+def test_a_server_reports_its_time(database: Database) -> None:
     found = database.backend.time()
 
     assert found is None or abs(found - time.time()) < 60.0
@@ -388,7 +388,7 @@ def test_expired_records_are_absent(database: Database) -> None:
     assert ids(timed, schema) == ["a", "c"]
 
 
-def test_several_writes_are_made_together_or_not_at_all(database: Database) -> None:
+def test_batched_writes_are_atomic(database: Database) -> None:
     if not database.backend.has_transactions:
         pytest.skip("this database has no transactions")
     schema = TableDefinition("together", {})

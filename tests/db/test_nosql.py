@@ -1,4 +1,4 @@
-"""Cassandra and OpenSearch: passwords, outages, and searches that Cassandra refuses."""
+"""Cassandra and OpenSearch: passwords, outages, and searches that Cassandra rejects."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def backends(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[DatabaseBackend]]
         for name in ("cassandra", "opensearch")
     ],
 )
-def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
+def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outage(
     kind: str, request: pytest.FixtureRequest, backends: list[DatabaseBackend]
 ) -> None:
     server = request.getfixturevalue(kind)
@@ -125,7 +125,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
         relay.stop()
 
 
-def test_cassandra_refuses_searches_that_read_too_many_rows(
+def test_cassandra_rejects_searches_that_read_too_many_rows(
     cassandra: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cassandra_module, "READ_MAX", 11)
@@ -159,14 +159,14 @@ def test_a_url_can_require_tls(cassandra: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["cassandra", "opensearch"])
-def test_a_missing_driver_is_named(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_driver_is_reported(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, f"microos.db._{kind}", raising=False)
     monkeypatch.setitem(sys.modules, {"opensearch": "opensearchpy"}.get(kind, kind), None)
     with pytest.raises(ImportError, match=f"the `{kind}` extra; run pip install"):
         open_backend(f"{kind}://db/shop", 1)
 
 
-def test_wrong_urls_are_refused_without_their_passwords() -> None:
+def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
     for url, fault in (
         ("cassandra://shop:secret@db", "must end with the keyspace"),
         ("cassandra://shop:se/cret@db/shop", "for TLS; percent-encode"),

@@ -1,4 +1,4 @@
-"""A database as a node serves it, with real files and threads."""
+"""The database service of a node, with real files and threads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from microos.db._messages import TableDefinition
 from microos.errors import RejectedError, UnavailableError
 
 
-async def test_another_file_is_refused_until_the_name_was_freed(
+async def test_another_file_is_rejected_until_the_name_is_deregistered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "shop.db"
@@ -51,7 +51,7 @@ async def test_another_file_is_refused_until_the_name_was_freed(
             await replace()
 
 
-async def test_a_check_does_not_wait_for_slow_requests(
+async def test_a_health_check_does_not_wait_for_slow_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "CHECK_INTERVAL", 0.01)

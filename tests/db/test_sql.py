@@ -1,4 +1,4 @@
-"""PostgreSQL and MariaDB: connections, plans of searches, and outages, with real servers."""
+"""PostgreSQL and MariaDB on real servers: connections, query plans and outages."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_searches_use_the_indexes(backend: PostgreSQLBackend | MySQLBackend) -> 
         )
 
     def plan(search: SearchRequest) -> str:
-        """Return the plan of PostgreSQL, or the name of the index that MySQL uses."""
+        """Return PostgreSQL's query plan, or the name of the index that MySQL uses."""
         recorder = MagicMock()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(backend, "_cursor", lambda: nullcontext(recorder))
@@ -142,7 +142,7 @@ def test_searches_use_the_indexes(backend: PostgreSQLBackend | MySQLBackend) -> 
 def test_reads_are_prepared_unless_a_pooler_may_change_the_connection(
     postgresql: str, has_pooler: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if has_pooler:  # It reports an id of its own.
+    if has_pooler:  # A pooler reports its own backend ID.
         monkeypatch.setattr(psycopg.ConnectionInfo, "backend_pid", -1)
     backend = cast(PostgreSQLBackend, open_backend(postgresql, 1))
     backend.prepare("prepared", {})
@@ -163,7 +163,7 @@ def test_a_restarted_server_is_used_without_an_error(
         return backend.write([RowWrite("restarts", StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
 
     def fails_as(expected: type[Exception], *, begun: bool) -> None:
-        """Lose the connection during a transaction."""
+        """Drop the connection during a transaction."""
         with pytest.raises(Exception, match=r".") as raised, backend._transaction() as cursor:
             cursor.execute("DELETE FROM restarts")
             server.stop()
@@ -172,7 +172,7 @@ def test_a_restarted_server_is_used_without_an_error(
         assert backend.meaning_of(raised.value) is expected
 
     backend.prepare("restarts", {})
-    # All connections of the pool are open.
+    # Open every connection in the pool.
     with backend._cursor(), backend._cursor(), backend._cursor():
         assert write("a")
 
@@ -192,7 +192,7 @@ def test_a_restarted_server_is_used_without_an_error(
     assert backend.meaning_of(rejected.value) is RejectedError
 
 
-def test_nodes_can_add_fields_to_one_table_at_the_same_time(server: Server) -> None:
+def test_nodes_can_add_fields_to_one_table_concurrently(server: Server) -> None:
     backends = [open_backend(server.url, 1) for _ in range(8)]
     names = [f"field_{number}" for number in range(limits.DB_FIELDS)]
 
@@ -234,7 +234,7 @@ class Order:
 
 
 @pytest.mark.sim
-def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
+def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outage(
     server: Server, backend: PostgreSQLBackend | MySQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stack = ExitStack()
@@ -242,7 +242,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
     def opened(url: str, threads: int) -> DatabaseBackend:
         found = open_backend(url, threads)
         found.blocks = False  # Simulated time does not wait for other threads.
-        stack.callback(found.close)  # A crashed node does not close it.
+        stack.callback(found.close)  # A crashed node doesn't close its backend.
         return found
 
     monkeypatch.setattr(service, "open_backend", opened)
@@ -328,7 +328,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
 
 
 @pytest.mark.parametrize(("option", "checks_name"), [("", True), ("&ssl_verify_identity=0", False)])
-def test_the_certificate_of_mysql_is_checked(
+def test_the_mysql_server_certificate_is_verified(
     option: str, checks_name: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     context = ssl.create_default_context()
@@ -341,14 +341,16 @@ def test_the_certificate_of_mysql_is_checked(
 
 
 @pytest.mark.parametrize(("kind", "driver"), [("postgresql", "psycopg"), ("mysql", "pymysql")])
-def test_a_missing_driver_is_named(kind: str, driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_driver_is_reported(
+    kind: str, driver: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delitem(sys.modules, f"microos.db._{kind}", raising=False)
     monkeypatch.setitem(sys.modules, driver, None)
     with pytest.raises(ImportError, match=f"the `{kind}` extra; run pip install"):
         open_backend(f"{kind}://db/shop", 1)
 
 
-def test_wrong_urls_are_refused_without_their_passwords() -> None:
+def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
     for url, fault in (
         ("postgresql://shop:secret@db", "no database"),
         ("postgresql://shop:se/cret@db:port/shop", "a different form"),

@@ -1,4 +1,4 @@
-"""SQLite: the indexes that searches use, and the number of connections."""
+"""SQLite: index usage and connection counts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CUSTOMERS = 1000
 
 @pytest.fixture(scope="module")
 def backend() -> Iterator[SQLiteBackend]:
-    """100,000 orders. Each customer has 0.1 % of them."""
+    """A table of 100,000 orders, of which each customer has 0.1%."""
     backend = SQLiteBackend("sqlite://", 1)
     Database("shop", backend, time.time).count(SCHEMA, {})  # Creates the table.
     with backend._cursor() as cursor:
@@ -73,7 +73,7 @@ def test_a_search_reads_only_the_rows_that_it_needs(
 
     assert f"INDEX {index}" in plan
     assert len(found.rows) == (0 if search.where == {"customer": None} else search.limit)
-    # A scan of the table needs more than a million instructions.
+    # A full table scan takes more than a million VM instructions.
     assert steps < 20_000
 
 
@@ -109,7 +109,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     assert sum("CREATE TABLE" in statement for statement in statements) == 1
 
 
-def test_a_table_is_created_again_after_an_old_copy_was_restored() -> None:
+def test_a_table_is_recreated_after_an_old_backup_is_restored() -> None:
     backend = SQLiteBackend("sqlite://", 1)
     database = Database("shop", backend, time.time)
     assert database.read(SCHEMA, "o-1") is None
@@ -134,7 +134,7 @@ def test_all_expired_records_are_removed_together(backend: SQLiteBackend) -> Non
         assert cursor.execute("SELECT COUNT(*) FROM sessions").fetchone() == (0,)
 
 
-def test_errors_of_a_program_do_not_count_as_outages(tmp_path: Path) -> None:
+def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
     missing = SQLiteBackend(f"sqlite:///{tmp_path}/missing/shop.db", 1)
     with pytest.raises(sqlite3.OperationalError, match=r"cannot open .*missing/shop.db") as raised:
         missing.identify("")
@@ -145,7 +145,7 @@ def test_errors_of_a_program_do_not_count_as_outages(tmp_path: Path) -> None:
     assert missing.meaning_of(raised.value) is RejectedError
 
 
-def test_writes_of_one_node_never_wait_for_the_file(
+def test_writes_from_one_node_never_wait_for_the_file_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("microos.db._sqlite.BUSY_TIMEOUT", 0.0)

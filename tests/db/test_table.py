@@ -1,4 +1,4 @@
-"""The types of records: which fields are indexed, and which values are refused."""
+"""Record types: which fields are indexed, and which values are rejected."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Parcel:
     state: Literal["new", "sent"] | None
     code: uuid.UUID
     price: Decimal
-    """A text in JSON, which does not sort like a number."""
+    """Encoded as a JSON string, which doesn't sort numerically."""
     notes: tuple[str, ...]
     either: int | str
     raw: bytes
@@ -77,14 +77,14 @@ class Model(pydantic.BaseModel):
         (dict[str, int], ""),
     ],
 )
-def test_the_fields_of_a_type_with_single_values_are_indexed(of: Any, fields: str) -> None:
+def test_scalar_fields_are_indexed(of: Any, fields: str) -> None:
     assert (
         " ".join(f"{name}:{kind}" for name, kind in fields_of(codec_of(of, "table")).items())
         == fields
     )
 
 
-async def test_wrong_ids_and_values_are_refused_before_a_call() -> None:
+async def test_invalid_ids_and_values_are_rejected_before_the_call() -> None:
     table = Table[Any]("cities", Plain, lambda *call: pytest.fail("it was called"), cast(Any, None))
 
     with pytest.raises(TypeError, match="table 'cities', record 'a': expected Plain, got dict"):

@@ -1,4 +1,4 @@
-"""Functions that run in a limited number of threads."""
+"""The bounded thread pool for database calls."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_functions_share_the_threads_and_return_their_own_results() -> Non
     assert most <= 3
 
 
-async def test_a_cancelled_function_does_not_begin_later() -> None:
+async def test_a_cancelled_function_does_not_start_later() -> None:
     begun, end, ran = threading.Event(), threading.Event(), list[str]()
 
     def block() -> None:
@@ -63,7 +63,7 @@ async def test_a_cancelled_function_does_not_begin_later() -> None:
     assert workers.statistics("db").drops == 1
 
 
-async def test_a_function_that_has_begun_runs_to_its_end_after_a_cancellation() -> None:
+async def test_a_running_function_completes_despite_cancellation() -> None:
     begun, end, ended = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
@@ -82,7 +82,7 @@ async def test_a_function_that_has_begun_runs_to_its_end_after_a_cancellation() 
         await workers.run(lambda: 1 // 0)
 
 
-async def test_a_function_runs_after_the_process_had_too_many_threads(
+async def test_a_function_runs_after_the_process_has_hit_its_thread_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def fail(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""A backend as another distribution would write it: rows in a dictionary."""
+"""A third-party backend that keeps its rows in a dictionary."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Rows = dict[str, tuple[StoredRow, Mapping[str, FieldValue]]]
 
 
 class Dictionary:
-    """Keeps rows until the process ends."""
+    """Keeps rows until the process exits."""
 
     blocks = False
     has_transactions = True

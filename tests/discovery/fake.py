@@ -48,7 +48,7 @@ class Members:
         )
         self.settings = Settings()
         self._members: dict[str, GossipMember] = {}
-        # This object plays all the parts of the kernel.
+        # This object stands in for every part of the kernel.
         self.members = self.telemetry = self
         self.discovery = Discovery(cast(Kernel, self))
 

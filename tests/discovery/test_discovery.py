@@ -1,4 +1,4 @@
-"""Discovery over a given member table, without a node."""
+"""Discovery on a fixed member table, without a node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_discovery_makes_no_calls() -> None:
     assert [change.kind for change in discovery.history("orders")] == ["created"]
 
 
-def test_history_has_the_newest_changes_of_an_hour() -> None:
+def test_history_keeps_the_latest_changes_from_the_past_hour() -> None:
     members = Members()
     discovery = members.discovery
 
@@ -42,7 +42,7 @@ def test_history_has_the_newest_changes_of_an_hour() -> None:
     assert discovery.history() == []
 
 
-def test_an_instance_without_a_host_is_at_its_node() -> None:
+def test_an_instance_without_a_host_uses_the_host_of_its_node() -> None:
     members = Members()
     older = msgspec.to_builtins(ServiceRecord("orders", port=80))[:-1]
 

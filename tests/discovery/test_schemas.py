@@ -65,7 +65,7 @@ def test_malformed_schema_is_counted_and_the_next_instance_is_used(schema: bytes
     assert members.discovery.schema("shop", "place") == {}
 
 
-def test_oversized_schema_and_too_many_endpoints_are_refused() -> None:
+def test_oversized_schema_and_too_many_endpoints_are_rejected() -> None:
     members = Members()
 
     with pytest.raises(LimitError, match=r"bytes in the schema of shop\.place"):
@@ -83,7 +83,7 @@ def test_oversized_schema_and_too_many_endpoints_are_refused() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"version": 2}, {"labels": {"tier": 1}}, {"port": "http"}])
-def test_record_that_other_nodes_could_not_read_is_refused(wrong: dict[str, Any]) -> None:
+def test_record_that_other_nodes_could_not_read_is_rejected(wrong: dict[str, Any]) -> None:
     members = Members()
     members.discovery.announce("shop")
 

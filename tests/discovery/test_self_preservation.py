@@ -1,4 +1,4 @@
-"""The rule for members that vanish together."""
+"""Self-preservation when many members disappear at the same time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.discovery.fake import member
 
 SETTINGS = GossipSettings()
 LATER = 100.0
-"""Longer than any suspicion timeout [s]."""
+"""Seconds; longer than any suspicion timeout."""
 
 
 def members(states: str, *, since: float = 0.0, refused: bool = False) -> list[GossipMember]:

@@ -1,4 +1,4 @@
-"""A member of the group `mailer` whose process ends when it handles its first event."""
+"""A consumer in the `mailer` group that crashes its process on the first event."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The core of a group's member, without a cluster."""
+"""The consumer core, without a cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_event_can_fail_for_days() -> None:
     assert core.deadline == 60.0
 
 
-def test_next_owner_of_an_idle_partition_does_not_begin_with_old_events() -> None:
+def test_next_owner_of_an_idle_partition_does_not_start_with_old_events() -> None:
     core = ConsumerCore(attempts=1)
     core.assign(PartitionProgress(0, 0), 0)
     core.assign(PartitionProgress(1, 0), 0)

@@ -1,6 +1,6 @@
-"""Groups of durable subscribers in a small world without network: the machine and the cores.
+"""A network-free simulation of consumer groups: the state machine and the consumer cores.
 
-Members join, leave and end at random times. Handlers take a while, raise, and end their process.
+Consumers join, leave and crash at random. Handlers take time, raise, and crash their process.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ STAMP = CommandStamp(1, Index(1), Term(1), 0)
 
 
 class Handler(msgspec.Struct, frozen=True):
-    """How an event behaves."""
+    """How the handler behaves for one event."""
 
     duration: float = 0.01
     failures: int = 0
-    """The first attempts that raise."""
+    """The number of initial attempts that raise."""
     ends_process: bool = False
 
 
 class Member:
-    """One process with a handler."""
+    """A consumer process."""
 
     def __init__(self, sim: Simulation, session: int) -> None:
         self.sim = sim
@@ -117,7 +117,7 @@ class Member:
         sim.after(handler.duration, end)
 
     def crash(self) -> None:
-        """End the process. The session ends later; another process starts."""
+        """Crash the process and start another. The old session expires later."""
         sim = self.sim
         self.is_alive = False
         for session, position in [*sim.running]:
@@ -128,7 +128,7 @@ class Member:
 
 
 class Simulation:
-    """Some members of one group, and its events."""
+    """The consumers of one group, and its events."""
 
     def __init__(self, seed: int, *, ordered: bool, attempts: int = ATTEMPTS) -> None:
         self.random = Random(seed)
@@ -142,9 +142,9 @@ class Simulation:
         self.dead: dict[int, int] = {}
         self.begun: Counter[int] = Counter()
         self.running: dict[tuple[int, int], int] = {}
-        """Key by session and position."""
+        """The key of each running event, by session and position."""
         self.order: dict[int, int] = {}
-        """By key: the last event that was begun."""
+        """The last event started for each key."""
         self.members: list[Member] = []
         self._heap: list[tuple[float, int, object]] = []
         self._number = 0
@@ -174,7 +174,9 @@ class Simulation:
     def begins(self, member: Member, item: EventDelivery) -> None:
         found = item.stored
         if self.ordered:
-            assert found.key not in self.running.values(), "two events of one key at once"
+            assert found.key not in self.running.values(), (
+                "two events with the same key ran concurrently"
+            )
             before = self.order.get(found.key, 0)
             missing = [
                 event.position
@@ -220,7 +222,7 @@ class Simulation:
 def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
     seed: int, ordered: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if seed % 2:  # Many events must be read again.
+    if seed % 2:  # Force many events to be reread.
         monkeypatch.setattr(limits, "EVENTS_PENDING", 8)
         monkeypatch.setattr(limits, "EVENTS_PENDING_PER_KEY", 2)
     sim = Simulation(seed, ordered=ordered)
@@ -228,11 +230,13 @@ def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
 
     killers = {p for p, handler in sim.handlers.items() if handler.ends_process}
     assert sim.is_done(), f"missing after {sim.now} s"
-    assert set(sim.dead) == killers, "only events that end their process become dead letters"
+    assert set(sim.dead) == killers, "only events that crash their process become dead letters"
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_poison_event_takes_no_neighbor_along_even_with_a_single_attempt(seed: int) -> None:
+def test_poison_event_does_not_dead_letter_its_neighbors_even_with_a_single_attempt(
+    seed: int,
+) -> None:
     sim = Simulation(seed, ordered=True, attempts=1)
     sim.run()
 
@@ -268,7 +272,9 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
             core.read_until(page[-1].position)
             wanted = None
         running += core.take(now)
-        assert len({item.stored.key for item in running}) == len(running), "two of one key at once"
+        assert len({item.stored.key for item in running}) == len(running), (
+            "two events with the same key ran concurrently"
+        )
         random.shuffle(running)
         for _ in range(random.randrange(len(running) + 1)):
             item = running.pop()
@@ -282,7 +288,7 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
                 healthy_until = now
         if not running:
             now += 0.1
-            if now < 20 and random.random() < 0.05:  # Another member takes over.
+            if now < 20 and random.random() < 0.05:  # Another consumer takes over.
                 core.revoke(0)
                 (progress,) = core.prepare_commit()
                 core, wanted = ConsumerCore(attempts=3), None
@@ -292,7 +298,7 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
     assert healthy_until < 30.0 < now
 
 
-def test_partition_without_room_misses_no_events_while_others_are_read() -> None:
+def test_full_partition_misses_no_events_while_others_are_read() -> None:
     core, events = ConsumerCore(attempts=1), list[StoredEvent]()
     for partition in (0, 1):
         core.assign(PartitionProgress(partition, 0), 0)
@@ -321,7 +327,7 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
     assert sorted(handled, key=lambda found: found.position) == events
 
 
-def test_member_with_other_topics_joins_only_an_empty_group() -> None:
+def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
     machine = GroupMachine()
 
     def join(session: int, *patterns: str) -> GroupCommandApplied | CommandRejected:

@@ -1,4 +1,4 @@
-"""The replicated log of events, without a node."""
+"""The replicated event log, without a node."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from microos.raft.machine import CommandRejected
 RECORD = EventRecord("order.placed", "", "", 0, "shop", b"\xc0")
 
 FIRST = pack_position(1, 1)
-"""Position of the first event."""
+"""The position of the first event."""
 
 
 class Log:
-    """Applies commands, each with the next index."""
+    """Applies commands at consecutive indexes."""
 
     def __init__(self) -> None:
         self.machine = EventMachine()
         self.time = 1
-        """Log time [µs]."""
+        """Log time in microseconds."""
         self._index = 0
 
     def apply(self, command: PublishEvents | SetRetention) -> Result | CommandRejected:
@@ -42,7 +42,7 @@ class Log:
         return self.apply(PublishEvents((encode(msgspec.structs.replace(RECORD, **fields)),)))
 
 
-def test_id_can_be_used_again_after_ten_quiet_minutes() -> None:
+def test_id_can_be_reused_after_ten_idle_minutes() -> None:
     log = Log()
     assert log.publish(id="a") == PublishResult((FIRST,))
     log.time += WINDOW
@@ -51,7 +51,7 @@ def test_id_can_be_used_again_after_ten_quiet_minutes() -> None:
     assert log.publish(id="a") == PublishResult((FIRST + 2,))
 
 
-def test_ids_are_found_for_ten_minutes_also_after_a_snapshot() -> None:
+def test_ids_are_deduplicated_for_ten_minutes_even_after_a_snapshot() -> None:
     random = Random(0)
     decode: Decoder[IdWindowSnapshot] = Decoder(IdWindowSnapshot)
     window, known, time = IdWindow(IdWindowSnapshot()), dict[str, tuple[int, int]](), 0
@@ -69,12 +69,12 @@ def test_ids_are_found_for_ten_minutes_also_after_a_snapshot() -> None:
             assert found is None
             window.add("order", id, position, time)
             known[id] = position, time
-        else:  # Ids are forgotten in blocks.
+        else:  # IDs expire in blocks.
             assert found == before[0]
             assert time - before[1] <= WINDOW + BLOCK_DURATION
 
 
-def test_full_topic_accepts_the_repetition_of_an_event() -> None:
+def test_full_topic_accepts_a_duplicate_event() -> None:
     log = Log()
     size = len(encode(msgspec.structs.replace(RECORD, id="a")))
     log.apply(SetRetention(quotas={RECORD.topic: size}))
@@ -92,7 +92,7 @@ def test_full_topic_accepts_the_repetition_of_an_event() -> None:
         {"data": "text"},
     ],
 )
-def test_event_that_readers_could_not_decode_is_refused(fields: dict[str, object]) -> None:
+def test_event_that_readers_could_not_decode_is_rejected(fields: dict[str, object]) -> None:
     log = Log()
     assert isinstance(log.publish(**fields), CommandRejected)
     assert log.machine.last == 0

@@ -1,4 +1,4 @@
-"""Tests a group whose next events are in a chunk that no node can send at the moment."""
+"""A consumer group whose next events are in a chunk that no node can currently serve."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 
 @pytest.mark.parametrize("later", ["order.placed", "bill.paid"])
-def test_a_group_waits_for_events_that_no_node_can_send_now(
+def test_a_group_waits_for_temporarily_unavailable_events(
     monkeypatch: pytest.MonkeyPatch, later: str
 ) -> None:
     expected = {1, 2} if later.startswith("order.") else {1}

@@ -1,4 +1,4 @@
-"""Durable subscribers while their node shuts down."""
+"""Durable consumers during node shutdown."""
 
 from __future__ import annotations
 

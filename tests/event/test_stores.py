@@ -1,4 +1,4 @@
-"""The same tests for events in the log of the cluster and in Redis."""
+"""Conformance tests for both event stores: the Raft log and Redis."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.servers.programs import program
 from tests.sim.scenario import Cluster, run_cluster
 
 MANY = 2 * READ_COUNT + 50
-"""Events that need several requests."""
+"""Enough events to need several requests."""
 
 
 async def conform(nodes: Sequence[Node]) -> None:
@@ -111,7 +111,7 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
 
     assert await read(6, after=orders[1].position) == orders[2:]
     since = orders[3].time
-    later = [event for event in orders if event.time >= since]  # Clocks of nodes differ.
+    later = [event for event in orders if event.time >= since]  # Node clocks differ.
     assert await read(len(later), since=since) == later
     assert await read(4, since=0, metadata={"half": "1"}) == orders[4:]
 
@@ -135,7 +135,7 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
 
 
 async def read_many(nodes: Sequence[Node]) -> None:
-    """Read more events than one request returns, and share them between partitions."""
+    """Read more events than fit in one response, and split them across partitions."""
     topic = nodes[-1].event.topic("many", int)
     for n in range(20):
         await topic.publish(n)
@@ -161,7 +161,7 @@ async def read_many(nodes: Sequence[Node]) -> None:
         )
 
 
-# The log of the cluster.
+# The Raft log.
 
 
 @pytest.mark.sim
@@ -293,7 +293,7 @@ async def test_events_in_redis_survive_a_restart_of_the_server(server: Server) -
 
 @pytest.mark.srv
 @pytest.mark.slow
-async def test_publishing_to_a_redis_that_hangs_ends_in_time(server: Server) -> None:
+async def test_publishing_to_a_hung_redis_times_out(server: Server) -> None:
     async with opened(server.url) as (member, _):
         topic = member.event.topic("order.placed", int)
         await topic.publish(1)
@@ -309,7 +309,7 @@ async def test_publishing_to_a_redis_that_hangs_ends_in_time(server: Server) -> 
 
 @pytest.mark.srv
 @pytest.mark.slow
-async def test_group_handles_events_of_redis_after_a_member_has_crashed(server: Server) -> None:
+async def test_group_handles_redis_events_after_a_consumer_has_crashed(server: Server) -> None:
     attempts: dict[int, int] = {}
     done = trio.Event()
     mailer = Service("mailer")
@@ -338,7 +338,7 @@ async def test_group_handles_events_of_redis_after_a_member_has_crashed(server: 
         groups = member.event._consumer_groups.machine.groups
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(run)  # The block waits until this process has ended.
+                nursery.start_soon(run)  # The nursery waits for this process to exit.
                 await trio.to_thread.run_sync(
                     eventually,
                     lambda: len(groups["mailer"].consumers) == 2,
@@ -378,7 +378,7 @@ async def test_new_group_starts_with_the_events_retained_in_redis(server: Server
 
 
 @pytest.mark.srv
-async def test_redis_stores_all_events_or_none_and_removes_old_ones(server: Server) -> None:
+async def test_redis_stores_a_batch_atomically_and_removes_old_events(server: Server) -> None:
     async with opened(server.url) as (member, client):
         redis: Any = member.event._store._client  # type: ignore[attr-defined]
         topic = client.event.topic("order.placed", bytes)
@@ -401,7 +401,7 @@ async def test_redis_stores_all_events_or_none_and_removes_old_ones(server: Serv
         assert redis.xlen(stream) == 1
 
 
-async def test_publishing_is_uncertain_if_the_answer_is_missing() -> None:
+async def test_publishing_is_uncertain_if_the_response_is_missing() -> None:
     """The server accepts the request and then closes the connection."""
     async with trio.open_nursery() as nursery:
         requests: list[bytes] = []
@@ -435,7 +435,7 @@ async def test_node_is_not_ready_before_its_subscribers_have_joined() -> None:
             await node.wait_ready(timeout=1.0)
 
 
-def test_settings_of_the_backend_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backend_settings_are_validated(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SettingsError, match="expected a string"):
         Settings.local(event={"backend": "http://me:hunter2@host"})
     settings = Settings.local(event={"backend": "redis://me:hunter2@host:port"})

@@ -1,4 +1,4 @@
-"""Durable subscribers of whole nodes."""
+"""Durable consumers on complete nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 
 @pytest.mark.sim
-def test_member_takes_over_partitions_after_its_store_has_failed() -> None:
+def test_consumer_takes_over_partitions_after_its_store_has_failed() -> None:
     handled: list[int] = []
     mailer = Service("mailer")
 
@@ -79,7 +79,7 @@ def test_event_that_fails_after_each_retry_keeps_its_id_and_metadata() -> None:
 
 
 @pytest.mark.sim
-def test_json_that_handlers_cannot_get_becomes_a_dead_letter() -> None:
+def test_json_that_handlers_cannot_decode_becomes_a_dead_letter() -> None:
     found: list[int] = []
     mailer = Service("mailer")
 
@@ -149,7 +149,7 @@ def test_subscriber_of_messages_gets_json_as_values() -> None:
 
 
 @pytest.mark.sim
-def test_member_that_does_not_answer_costs_its_group_few_events() -> None:
+def test_unresponsive_consumer_delays_few_events_of_its_group() -> None:
     found: list[int] = []
     mailer = Service("mailer")
 
@@ -171,8 +171,8 @@ def test_member_that_does_not_answer_costs_its_group_few_events() -> None:
 
 
 @pytest.mark.sim
-def test_group_accepts_only_members_with_the_same_topics() -> None:
-    """A member handles all events of its partitions, so it would skip those of other topics."""
+def test_group_accepts_only_consumers_with_the_same_topics() -> None:
+    """A consumer owns all events of its partitions, so it would skip those on other topics."""
     handled: list[int] = []
     services = Service("mailer"), Service("billing")
     for service, topic in zip(services, ("order.placed", "order.paid"), strict=True):
@@ -190,7 +190,7 @@ def test_group_accepts_only_members_with_the_same_topics() -> None:
         await cluster.wait_until(lambda: len(handled) == 50, 60.0)
         assert len(groups["orders"].consumers) == 1
 
-        # As in an upgrade: the other one takes over.
+        # The other consumer takes over, as it would in an upgrade.
         first = ("order.placed", "order.paid").index(topic)
         other = cluster[1 - first].event
         await cluster.stop(first)
@@ -205,7 +205,7 @@ def test_group_accepts_only_members_with_the_same_topics() -> None:
     run_cluster(scenario, 2, services=lambda number: [services[number]])
 
 
-async def test_handlers_of_one_program_cannot_share_a_group_with_different_topics() -> None:
+async def test_handlers_of_one_application_cannot_share_a_group_with_different_topics() -> None:
     mailer = Service("mailer")
 
     @mailer.on("order.placed", group="mailer", durable=True)
@@ -222,7 +222,7 @@ async def test_handlers_of_one_program_cannot_share_a_group_with_different_topic
 
 
 @pytest.mark.sim
-def test_event_that_a_handler_takes_has_its_value_and_is_not_failing() -> None:
+def test_event_in_progress_has_its_value_and_is_not_reported_as_failing() -> None:
     shop = Service("shop")
     values: list[Any] = []
 
@@ -241,7 +241,7 @@ def test_event_that_a_handler_takes_has_its_value_and_is_not_failing() -> None:
     run_cluster(scenario, 1, services=lambda _: [shop])
 
 
-async def test_attempt_begins_after_the_thread_of_the_last_one_has_ended(
+async def test_retry_starts_only_after_the_thread_of_the_previous_attempt_has_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(consumer, "REDELIVERY_BACKOFF", Backoff(0.0, 0.0))
@@ -263,7 +263,7 @@ async def test_attempt_begins_after_the_thread_of_the_last_one_has_ended(
 
 
 @pytest.mark.sim
-def test_handlers_go_on_at_once_after_all_nodes_were_killed() -> None:
+def test_handlers_resume_immediately_after_all_nodes_were_killed() -> None:
     mailer = Service("mailer")
     handled: list[int] = []
 

@@ -23,7 +23,7 @@ def test_patterns_agree_with_regular_expressions(pattern: list[str], topic: list
     assert found == bool(re.fullmatch(expression, "." + ".".join(topic)))
 
 
-def test_events_of_microos_and_dead_letters_are_selected_only_by_name() -> None:
+def test_platform_events_and_dead_letters_are_selected_only_by_name() -> None:
     assert not topic_matches("**", "microos.member.dead")
     assert topic_matches("microos.**", "microos.member.dead")
     assert not topic_matches("order.**", "order.placed.dlq")
@@ -31,7 +31,7 @@ def test_events_of_microos_and_dead_letters_are_selected_only_by_name() -> None:
 
 
 @pytest.mark.parametrize("topic", ["", "a..b", ".a", "a.", "a.*", "x" * 257])
-def test_invalid_topic_is_refused(topic: str) -> None:
+def test_invalid_topic_is_rejected(topic: str) -> None:
     with pytest.raises(
         ValueError, match=r"a topic must be a dot-separated name|only subscriptions"
     ):
@@ -39,11 +39,11 @@ def test_invalid_topic_is_refused(topic: str) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["", "a..b", "a*", "a.***", "x" * 257])
-def test_invalid_pattern_is_refused(pattern: str) -> None:
+def test_invalid_pattern_is_rejected(pattern: str) -> None:
     with pytest.raises(ValueError, match=r"a dot-separated name|must be a whole segment"):
         check_patterns([pattern])
 
 
-def test_topic_must_be_a_text() -> None:
+def test_topic_must_be_a_string() -> None:
     with pytest.raises(TypeError, match="a topic must be a str, got int 5"):
         check_topic(5)  # type: ignore[arg-type]

@@ -35,7 +35,7 @@ WALL_MS = 1_700_000_000_000
 
 
 class Process:
-    """One process of a node."""
+    """A single process of a node."""
 
     def __init__(self, sim: Simulation, me: LocalMember, remembered: MemberFile | None) -> None:
         self.me = me
@@ -66,7 +66,7 @@ class Simulation:
         self.settings = settings or GossipSettings()
         self.loss = loss
         self.jitter = 0.0015
-        """Longest additional latency of a datagram [s]."""
+        """The maximum extra latency of a datagram, in seconds."""
         self.now = 0.0
         self.checked = True
         self.processes: dict[NodeId, Process] = {}
@@ -91,7 +91,7 @@ class Simulation:
         labels: dict[str, str] | None = None,
         remembered: MemberFile | None = None,
     ) -> Process:
-        """Start a process at address `index` that joins at the addresses `seeds`."""
+        """Start a process at address `index` that joins through the `seeds` addresses."""
         me = LocalMember(
             NodeId(node or f"node-{index:03}"),
             BootId(next(self._boots) * 1_000_003),
@@ -107,7 +107,7 @@ class Simulation:
         return process
 
     def cluster(self, size: int, *, seeds: int = 1) -> list[Process]:
-        """Start `size` processes within 100 ms. The first `seeds` of them are the seeds of all."""
+        """Start `size` processes within 100 ms, using the first `seeds` of them as seeds."""
         found = []
         for index in range(size):
             self.run(0.1 / size)
@@ -177,7 +177,7 @@ class Simulation:
         self.now = end
 
     def run_until(self, condition: Callable[[], bool], within: float) -> float:
-        """Advance the clock until `condition` is true; return how long it took [s]."""
+        """Advance the clock until `condition` is true, and return the elapsed seconds."""
         start = self.now
         while not condition():
             assert self.now - start <= within, f"not within {within} s"
@@ -196,12 +196,12 @@ class Simulation:
         return all(alive(p) == present(p) == wanted for p in self.running)
 
     def same(self) -> bool:
-        """Return whether all running processes have equal records of the living members."""
+        """Return whether all running processes have equal records of the live members."""
         views = [facts(process) for process in self.running]
         return all(view == views[0] for view in views)
 
     def notes(self, kind: type[N]) -> list[N]:
-        """Return the notes of one kind from all processes."""
+        """Return the diagnostic events of one type from all processes."""
         every = [note for process in self.processes.values() for _, note in process.notes]
         return [note for note in every if isinstance(note, kind)]
 
@@ -267,7 +267,7 @@ class Simulation:
             return
         self._link(source, target)
         sender = GossipSender(source.me.boot, source.me.address, source.me.node_id)
-        # The constant delay keeps messages of a link in order.
+        # The constant delay preserves message order on a link.
         self._deliver_later(0.001, target, decoded, sender)
 
     def _dial(self, source: Process, dial: DialRequest) -> None:
@@ -348,7 +348,7 @@ def member(process: Process, other: Process) -> GossipMember:
 
 
 def facts(process: Process) -> list[object]:
-    """Return a process's records of living members, without fields that may differ locally."""
+    """Return a process's records of live members, without fields that may differ locally."""
     return [
         (m.node_id, m.boot, m.incarnation, m.address, m.labels, m.record, m.states)
         for m in process.core.members()

@@ -16,7 +16,7 @@ from tests.gossip.network import Process, Simulation, address, alive, member, pr
 pytestmark = pytest.mark.system
 
 GOSSIP_SPREAD = 8 * 0.2
-"""Time for gossip to reach 50 nodes: ceil(log2(n) + 2) gossip intervals [s]."""
+"""Seconds for gossip to reach 50 nodes: ceil(log2(n) + 2) gossip intervals."""
 
 
 def ready(size: int, *, seed: int = 1, seeds: int = 1, loss: float = 0.0) -> Simulation:
@@ -108,7 +108,7 @@ def test_remaining_nodes_find_seeds_that_return_late() -> None:
 
 @pytest.mark.sim
 @pytest.mark.parametrize(("host_down", "within"), [(False, 0.5), (True, 12.0)])
-def test_crash_is_noted_once_on_every_other_node(host_down: bool, within: float) -> None:
+def test_crash_is_reported_once_on_every_other_node(host_down: bool, within: float) -> None:
     sim = ready(5)
     sim.run(5.0)
     victim = sim.running[2]
@@ -127,7 +127,7 @@ def test_crash_is_noted_once_on_every_other_node(host_down: bool, within: float)
 
 
 @pytest.mark.sim
-def test_leave_is_never_noted_as_a_death() -> None:
+def test_leave_is_never_reported_as_a_death() -> None:
     sim = ready(10)
     leaver = sim.running[3]
 
@@ -198,7 +198,7 @@ def test_partition_heals_without_intervention(size: int, cut: int) -> None:
 @pytest.mark.sim
 @pytest.mark.parametrize("cut", [3.0, 10.0, 25.0])
 @pytest.mark.parametrize("seed", range(3))
-def test_suspicions_of_a_node_that_was_cut_off_end_soon_after(cut: float, seed: int) -> None:
+def test_suspicions_of_a_partitioned_node_clear_soon_after_healing(cut: float, seed: int) -> None:
     sim = ready(30, seed=seed)
     sim.split(sim.running[1:], sim.running[:1])
     sim.run(cut)
@@ -267,7 +267,7 @@ def test_stalling_nodes_do_not_accuse_healthy_nodes() -> None:
 
 
 @pytest.mark.sim
-def test_restart_replaces_the_old_process_at_once_without_suspicion() -> None:
+def test_restart_replaces_the_old_process_immediately_without_suspicion() -> None:
     sim = ready(6)
     sim.run(5.0)
 
@@ -298,7 +298,7 @@ def test_anti_entropy_delivers_updates_that_gossip_lost() -> None:
 
 
 @pytest.mark.sim
-def test_node_rejoins_from_its_member_file_if_no_seed_answers() -> None:
+def test_node_rejoins_from_its_member_file_if_no_seed_responds() -> None:
     sim = ready(4)
     sim.run(15.0)
     sim.crash(sim.running[0], host_down=True)

@@ -35,7 +35,7 @@ def test_single_difference_starts_no_repair() -> None:
     assert not repairs().compare(1, 2, 0.0, quiet=True)
 
 
-def test_lasting_difference_is_repaired() -> None:
+def test_persistent_difference_is_repaired() -> None:
     node = repairs()
 
     assert not node.compare(1, 2, 0.0, quiet=True)

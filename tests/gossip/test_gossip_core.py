@@ -175,7 +175,7 @@ def test_ping_for_another_process_is_answered_with_nack_and_alive() -> None:
 
 
 def probe_of(node: Gossip, other: str, until: float) -> tuple[Ping, float]:
-    """Answer all Pings until the next one to `other`; return that Ping and its time."""
+    """Acknowledge all pings until the next one to `other`, and return that ping and its time."""
     while node.deadline <= until:
         now = node.deadline
         node.wake(now)
@@ -261,7 +261,7 @@ def test_probe_of_the_old_process_does_not_accuse_the_new_one() -> None:
     assert state(node, "a").state is MemberState.ALIVE
 
 
-def test_new_address_of_a_member_is_accepted_at_once() -> None:
+def test_new_address_of_a_member_is_accepted_immediately() -> None:
     node = core_with("a")
 
     node.receive(alive("a", 11, port=9), sender("a"), 0.1)
@@ -300,7 +300,7 @@ def test_in_a_cluster_of_three_one_accuser_cannot_prove_a_death() -> None:
     assert state(node, "a").state is MemberState.SUSPECT
 
 
-def test_link_closed_with_a_goodbye_is_no_evidence() -> None:
+def test_link_closed_with_a_goodbye_is_not_evidence_of_failure() -> None:
     node = core_with("a")
 
     node.receive(LinkClosed(NodeId("a"), BootId(ord("a")), True), None, 0.1)
@@ -308,7 +308,7 @@ def test_link_closed_with_a_goodbye_is_no_evidence() -> None:
     assert node.take().dials == ()
 
 
-def test_answered_dial_ends_the_investigation() -> None:
+def test_accepted_dial_ends_the_investigation() -> None:
     node = core_with("a")
     refuse_dial(node, "a", 0.1)
 
@@ -318,7 +318,7 @@ def test_answered_dial_ends_the_investigation() -> None:
     assert state(node, "a").state is MemberState.ALIVE
 
 
-def test_join_is_answered_with_the_whole_table() -> None:
+def test_join_is_answered_with_the_full_table() -> None:
     node = core_with("a", "b")
 
     node.receive(PushPull(0, True, True, [alive("c")]), sender("c", link=True), 0.1)
@@ -333,7 +333,7 @@ def test_join_is_answered_with_the_whole_table() -> None:
     }
 
 
-def test_join_with_a_name_in_use_is_refused() -> None:
+def test_join_with_a_name_in_use_is_rejected() -> None:
     node = core_with("a")
     twin = AliveUpdate(NodeId("x"), BootId(9), Incarnation(5), "a", "10.0.0.2", 9, {}, 0, 0, b"")
 
@@ -344,7 +344,7 @@ def test_join_with_a_name_in_use_is_refused() -> None:
     assert [member.node_id for member in node.members()] == ["a", "me"]
 
 
-def test_refused_join_is_noted_once_with_the_seed_that_refused() -> None:
+def test_rejected_join_is_reported_once_with_the_rejecting_seed() -> None:
     node = core()
     seed = address("a")
     node.join([seed], 0.0)
@@ -388,7 +388,7 @@ def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_names_anothe
     assert [member.node_id for member in node.members()] == ["a", "c", "me"]
 
 
-def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_refuses_it() -> None:
+def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_rejects_it() -> None:
     node = core_with("a")
     push = PushPull(6, False, False, [alive("c")])
     node.receive(PushPull(5, False, False, [alive("a")]), sender("a", link=True), 0.1)
@@ -452,7 +452,7 @@ def test_member_that_others_have_lost_is_first_suspected() -> None:
     assert diagnostics.MemberDied in map(type, found)
 
 
-def test_node_that_has_stalled_believes_in_a_death_at_once() -> None:
+def test_node_that_has_stalled_accepts_a_death_immediately() -> None:
     node = core_with("a", "b", "c")
     lost = DeadUpdate(NodeId("a"), Incarnation(10), (NodeId("c"),), EvidenceKind.SILENCE, 0.0)
 
@@ -543,7 +543,7 @@ def test_incarnations_are_reserved_again_before_they_run_out() -> None:
     assert persist.reserved == WALL + 601 + 1024
 
 
-def test_members_of_the_previous_run_are_dialled_if_no_seed_answers() -> None:
+def test_members_of_the_previous_run_are_dialed_if_no_seed_responds() -> None:
     known = SavedMember(NodeId("a"), "a", address("a"), MemberState.DEAD)
     node = core(MemberFile(Incarnation(5), (known,)))
 
@@ -554,8 +554,8 @@ def test_members_of_the_previous_run_are_dialled_if_no_seed_answers() -> None:
     assert [dial.address for effects in later for dial in effects.dials] == [address("a")]
 
 
-def test_the_first_other_members_are_saved_at_once() -> None:
-    """Found by an operator: a node that ran for a few seconds did not find its cluster again."""
+def test_the_first_other_members_are_saved_immediately() -> None:
+    """Regression test: a node that had run for only a few seconds couldn't rejoin its cluster."""
     node = core()
     node.take()
 

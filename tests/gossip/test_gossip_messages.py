@@ -90,14 +90,14 @@ def test_message_with_a_field_out_of_bounds_is_skipped(wrong: list[object]) -> N
     st.integers(0, 10_000),
     st.integers(0, 255),
 )
-def test_damaged_bytes_raise_only_remote_protocol_error(
+def test_corrupt_bytes_raise_only_remote_protocol_error(
     noise: bytes, place: int, byte: int
 ) -> None:
     whole = bytearray(encode(BucketRecords(1, 3, True, RECORDS)))
     whole[place % len(whole)] = byte
 
     for data in (noise, bytes(whole), encode(RECORDS)[: place % 100]):
-        # Damaged data may still be a valid message. Any other exception fails the test.
+        # Corrupt data may still decode to a valid message. Any other exception fails the test.
         with suppress(RemoteProtocolError):
             decode_datagram(data)
         with suppress(RemoteProtocolError):

@@ -64,7 +64,7 @@ class RandomMessages:
         self._seqs = [0]
 
     def add_seqs(self, seqs: list[int]) -> None:
-        """Store the sequence numbers of real Pings, for use in wrong answers."""
+        """Record the sequence numbers of real pings, for use in forged responses."""
         self._seqs = (self._seqs + seqs)[-20:]
 
     def node(self) -> NodeId:
@@ -206,14 +206,16 @@ def test_no_message_breaks_an_invariant(seed: int) -> None:
         payloads = [payload for _, payload in core.take().datagrams]
         assert all(len(payload) <= 1200 - 29 for payload in payloads)
         decoded = [decode_datagram(payload) for payload in payloads]
-        assert all(skipped == 0 for _, skipped in decoded), "other nodes refuse what this one sends"
+        assert all(skipped == 0 for _, skipped in decoded), (
+            "other nodes would reject what this one sends"
+        )
         sent = [message for messages, _ in decoded for message in messages]
         generator.add_seqs([message.seq for message in sent if isinstance(message, Ping)])
 
 
 @pytest.mark.seeds(8)
-def test_members_agree_after_nonsense_about_them(seed: int) -> None:
-    """A member sends any updates about the others and itself, and then falls silent."""
+def test_members_converge_after_bogus_updates_about_them(seed: int) -> None:
+    """A member sends arbitrary updates about itself and the others, then falls silent."""
     sim, rng = Simulation(seed), random.Random(seed)
     processes = sim.cluster(4)
     for process in processes:
@@ -242,7 +244,7 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
     sim.run_until(sim.agree, within=120.0)
 
 
-def test_an_absurd_incarnation_does_not_exclude_a_living_member() -> None:
+def test_an_absurd_incarnation_does_not_evict_a_live_member() -> None:
     sim = Simulation()
     one, two, victim = sim.cluster(3)
     sim.run(2.0)
@@ -268,7 +270,7 @@ def test_a_flood_of_accusations_counts_as_one() -> None:
     sim.run_until(sim.agree, within=5.0)
 
 
-def test_a_flood_of_absurd_incarnations_does_not_use_them_up() -> None:
+def test_a_flood_of_absurd_incarnations_does_not_exhaust_the_range() -> None:
     sim = Simulation()
     one, _, victim = sim.cluster(3)
     sim.run(2.0)
@@ -283,7 +285,7 @@ def test_a_flood_of_absurd_incarnations_does_not_use_them_up() -> None:
     sim.run_until(sim.agree, within=20.0)
 
 
-def test_a_second_death_that_is_older_ends_the_timers_of_the_first() -> None:
+def test_a_second_older_death_cancels_the_timers_of_the_first() -> None:
     rng, settings = random.Random(1), GossipSettings(reconnect_timeout=20.0)
     core = Gossip(ME, settings=settings, random=rng, now=0.0, wall_ms=1000)
     for incarnation, age in ((1, 0.0), (2, 19.0)):
@@ -294,7 +296,7 @@ def test_a_second_death_that_is_older_ends_the_timers_of_the_first() -> None:
     assert [member.node_id for member in core.members()] == [ME.node_id]
 
 
-def test_a_flood_of_invented_user_states_is_replaced_soon() -> None:
+def test_a_flood_of_forged_user_states_is_replaced_soon() -> None:
     sim = Simulation()
     one, _, victim = sim.cluster(3)
     sim.do(victim, lambda core, now: core.set_state(3, b"real", now))
@@ -307,7 +309,7 @@ def test_a_flood_of_invented_user_states_is_replaced_soon() -> None:
     assert member(one, victim).states == ((3, b"real"),)
 
 
-def test_an_invented_member_with_the_boot_id_of_a_new_process_does_not_exclude_it() -> None:
+def test_a_forged_member_with_the_boot_id_of_a_new_process_does_not_evict_it() -> None:
     sim = Simulation()
     one, two, victim = sim.cluster(3)
     sim.run(2.0)
@@ -319,7 +321,7 @@ def test_an_invented_member_with_the_boot_id_of_a_new_process_does_not_exclude_i
     sim.run_until(sim.agree, within=20.0)
 
 
-def test_a_member_invented_again_and_again_does_not_keep_out_a_new_process() -> None:
+def test_a_repeatedly_forged_member_does_not_keep_out_a_new_process() -> None:
     sim = Simulation()
     sim.cluster(6)
     sim.run(5.0)
@@ -347,7 +349,7 @@ def test_a_member_replaces_a_user_state_that_another_node_set_in_its_name() -> N
     assert {member(process, victim).states for process in (one, two)} == {((3, b"real"),)}
 
 
-def test_thousands_of_invented_members_do_not_displace_real_ones() -> None:
+def test_thousands_of_forged_members_do_not_displace_real_ones() -> None:
     sim = Simulation()
     sim.checked = False
     one, two = sim.cluster(2)
@@ -395,4 +397,4 @@ def test_thousands_of_records_that_wait_for_memory_do_not_keep_a_node_busy() -> 
         one.core.receive(news, sender, sim.now)
     begun = process_time()
     one.core.wake(sim.now + 0.05)
-    assert process_time() - begun < 1.0  # It takes 0.04 s.
+    assert process_time() - begun < 1.0  # This normally takes 0.04 s.

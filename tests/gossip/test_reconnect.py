@@ -12,7 +12,7 @@ def test_interval_of_full_exchanges_grows_with_the_cluster(count: int, stretch: 
     assert full_sync_stretch(count) == stretch
 
 
-def test_seed_is_dialled_often_for_a_minute_and_then_regularly() -> None:
+def test_seed_is_dialed_often_for_a_minute_and_then_regularly() -> None:
     seed, now, delays = Seed(0.0), 0.0, []
     rng = random.Random(1)
 

@@ -77,7 +77,7 @@ def test_fourth_confirmation_is_not_counted() -> None:
     assert suspect.deadline == 102.0
 
 
-def test_one_refusal_reduces_the_timeout_to_the_minimum() -> None:
+def test_one_refused_dial_reduces_the_timeout_to_the_minimum() -> None:
     suspect = suspicion()
 
     assert suspect.add_refused(NodeId("a"), 100.0)
@@ -86,7 +86,7 @@ def test_one_refusal_reduces_the_timeout_to_the_minimum() -> None:
     assert not suspect.proven
 
 
-def test_two_refusals_prove_a_death_after_a_short_wait() -> None:
+def test_two_refused_dials_prove_a_death_after_a_short_wait() -> None:
     suspect = suspicion()
 
     suspect.add_refused(NodeId("a"), 100.0)
@@ -96,7 +96,7 @@ def test_two_refusals_prove_a_death_after_a_short_wait() -> None:
     assert suspect.deadline == pytest.approx(100.2)
 
 
-def test_ack_cancels_the_effect_of_refusals() -> None:
+def test_ack_cancels_the_effect_of_refused_dials() -> None:
     suspect = suspicion()
     suspect.add_refused(NodeId("a"), 100.0)
     suspect.add_refused(NodeId("b"), 100.1)

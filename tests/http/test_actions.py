@@ -1,4 +1,4 @@
-"""Calls and changes over HTTP: a node process answers, and the service runs on another node."""
+"""Calls and writes over HTTP, served by a node process while the service runs on another node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SECRET = format_key(bytes(range(KEY_SIZE)))
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 SECONDS = 8
-"""Time for random requests."""
+"""Seconds to spend on random requests."""
 
 shop = microos.Service("shop")
 
@@ -81,9 +81,9 @@ class Gateway(NamedTuple):
     """Another node, which runs the service."""
     url: str
     token: Callable[..., dict[str, str]]
-    """Returns the header with a token of ann that has these scopes."""
+    """Returns an Authorization header for the user ann with the given scopes."""
     own: dict[str, str]
-    """The header with the token of the node."""
+    """The Authorization header with the node's token."""
 
     def ask(self, method: str, path: str, headers: dict[str, str], **options: Any) -> Any:
         """Return (status, data or error)."""
@@ -130,14 +130,14 @@ def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) ->
     assert call("shop.price", {"currency": "USD", "item": book}) == "995 USD"
     assert call("shop.price", [book, 2]) == "1990 EUR"
     assert call("shop.numbers", {"last": 3}) == [0, 1, 2]
-    # The handler knows the account, and its span belongs to the trace of the client.
+    # The handler sees the account, and its span belongs to the client's trace.
     parent = f"00-{TRACE}-00f067aa0ba902b7-01"
     assert call("shop.order", {}, traceparent=parent) == {"account": "ann"}
     spans = gateway.node.trace.read(TRACE).spans
     assert {(span.kind, span.node) for span in spans} >= {("server", "a"), ("handler", "shop-1")}
 
 
-def test_a_stream_without_end_is_cut_at_the_timeout(gateway: Gateway) -> None:
+def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
     asked = {"endpoint": "shop.numbers", "arguments": [-1], "timeout_s": 0.2}
 
     def first_items() -> Any:
@@ -212,7 +212,7 @@ def test_names_in_a_path_may_contain_a_slash(gateway: Gateway) -> None:
     assert gateway.ask("GET", path, headers)[1]["value"] == 1
 
 
-def test_a_config_value_is_checked_against_the_types_of_all_programs(gateway: Gateway) -> None:
+def test_a_config_value_is_checked_against_the_types_of_all_applications(gateway: Gateway) -> None:
     node, headers = gateway.node, gateway.token("admin")
     node.config.value("orders.book", Item)
 
@@ -284,7 +284,7 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
 
 
 @pytest.mark.system
-def test_all_answers_are_described_by_the_openapi_document(
+def test_all_responses_are_described_by_the_openapi_document(
     gateway: Gateway, scale: int, tmp_path: Path
 ) -> None:
     headers = gateway.token("admin")
@@ -294,7 +294,7 @@ def test_all_answers_are_described_by_the_openapi_document(
     assert schemas["shop.price.Item"]["required"] == ["name"]
     assert "shop.price" in schemas["CallCollectArguments"]["discriminator"]["mapping"]
 
-    # Streams have no end. Handlers of this test fail, and refuse what a schema cannot describe.
+    # Streams never end, and this test's handlers fail or reject input that a schema can't rule out.
     options = (
         f"--max-time {SECONDS * scale} --phases fuzzing --seed 1 --no-shrink --warnings off "
         "--exclude-path-regex tail|changes "

@@ -1,4 +1,4 @@
-"""The HTTP API, asked through a program that embeds a node, and through `microos-node`."""
+"""The HTTP API, served by an application that embeds a node and by `microos-node`."""
 
 from __future__ import annotations
 
@@ -98,11 +98,14 @@ def validate(document: Any, path: str, body: Any) -> str:
     return str(template)
 
 
-def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(traffic, "SAMPLE_INTERVAL", 0.0)  # The newest point counts at once.
+def test_responses_match_the_documented_schema(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Make the latest sample count immediately.
+    monkeypatch.setattr(traffic, "SAMPLE_INTERVAL", 0.0)
     with Processes(tmp_path) as nodes:
         (other,) = nodes.form(1)
-        # A node with a data directory stops at once although the only other one has died.
+        # A node with a data directory stops immediately even though its only peer has died.
         settings = microos.Settings.local(
             cluster=CLUSTER, name="shop-1", data_dir=tmp_path / "shop"
         )
@@ -154,7 +157,8 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             event = eventually(lambda: get("/overview")["events"], "events are published")[0]
             assert event.keys() == {"id", "time", "kind", "level", "message", "href"}
 
-            # One node serves only the shop, so it calls in its name. The other one serves nothing.
+            # One node serves only the shop, so its calls are attributed to it. The other serves
+            # nothing.
             found = get("/service-map")
             edges = {(edge["from"], edge["to"]): edge for edge in found["edges"]}
             assert edges.keys() == {("shop", "shop"), ("a", "shop")}
@@ -216,7 +220,7 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             found = get("/config/shop", is_local=True)
             assert (found["value"], found["history"][0]["reason"]) == ({"open": True}, "spring")
 
-            other.set("limits", 1)  # This node serves nothing, so its own name stands for it.
+            other.set("limits", 1)  # This node serves nothing, so it appears under its own name.
             (change,) = get("/traces?text=change%20limits")["traces"]
             assert (change["service"] or change["node"], change["name"]) == ("a", "change limits")
 
@@ -261,7 +265,7 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             assert get("/databases/shop/orders/o-1") == record
             assert get("/access", is_local=True) == {"mode": "off", "accounts": [], "rules": []}
             assert unchecked == {"/changes", "/events", "/events/tail", "/logs/tail"}
-            # The reads above have left no traces, and neither have the events of microos.
+            # Neither the reads above nor platform events have produced traces.
             traces = get("/traces?limit=100")["traces"]
             assert {f"{each['service'] or each['node']}: {each['name']}" for each in traces} == {
                 *("a: change limits", "shop: db.shop.write", "shop: order.placed"),
@@ -298,7 +302,7 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[tuple[Process, str]]:
-    """A node process, and what `microos console` prints."""
+    """A node process and the output of `microos console`."""
     with Processes(tmp_path) as nodes:
         (process,) = nodes.form(1, "--http", f"127.0.0.1:{free_port()}")
         ended = console(process, "--api")
@@ -363,7 +367,7 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
 
         tails[1].close()
         readers.enter_context(eventually(lambda: _tail(url), "the place is free"))
-        assert process.terminate() == 0  # The others still read.
+        assert process.terminate() == 0  # The other clients are still reading.
 
 
 PROGRAM_WITH_NODE = """
@@ -383,7 +387,7 @@ uvicorn.run(app, port={port})
 """
 
 
-def test_a_program_stops_although_a_browser_reads_the_log() -> None:
+def test_an_application_stops_even_while_a_browser_follows_the_log() -> None:
     port, address = free_port(), f"127.0.0.1:{free_port()}"
     program = subprocess.Popen(
         [sys.executable, "-c", PROGRAM_WITH_NODE.format(port=port)],

@@ -1,4 +1,4 @@
-"""Accounts in web applications: real ones of FastAPI, Starlette, Flask and Django."""
+"""Authentication in real FastAPI, Starlette, Flask and Django applications."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def take(item: str) -> str:
 
 
 def answer() -> Iterator[str]:
-    """Call another service while the server already sends the answer."""
+    """Call another service while the response is already streaming."""
     yield blocking.current_node().call(take, "book")
 
 
 @pytest.fixture(scope="module")
 def tokens() -> Iterator[dict[str, Headers]]:
-    """Headers with tokens of ann, who may take items, and of bob, who may not."""
+    """Authorization headers for ann, who may take items, and bob, who may not."""
     settings = microos.Settings.local(secret=format_key(bytes(KEY_SIZE)))
     with blocking.open(stock, settings=settings) as node:
         found: dict[str, Headers] = {"nobody": {}, "forged": {"Authorization": "Bearer a.b.c"}}
@@ -153,7 +153,7 @@ def through_wsgi(app: Any) -> Get:
     client = Client(WsgiAuthMiddleware(app, "stock:write"))
 
     def get(path: str, headers: Headers) -> tuple[int, str, str]:
-        if path == "/open":  # The thread is free for requests of other applications.
+        if path == "/open":  # The thread must be reusable for other applications' requests.
             return 200, f'"{current_identity()}"', ""
         with client.get(path, headers=headers) as found:
             challenge = found.headers.get("www-authenticate", "")
@@ -223,7 +223,7 @@ def test_a_websocket_needs_a_token_as_well(tokens: dict[str, Headers]) -> None:
         pass
 
 
-def test_the_account_is_forgotten_after_the_request(tokens: dict[str, Headers]) -> None:
+def test_the_identity_is_cleared_after_the_request(tokens: dict[str, Headers]) -> None:
     async def ask() -> Identity | None:
         # This client runs the application in its own task.
         transport = httpx.ASGITransport(AsgiAuthMiddleware(FastAPI()))
@@ -234,7 +234,7 @@ def test_the_account_is_forgotten_after_the_request(tokens: dict[str, Headers]) 
     assert asyncio.run(ask()) is None
 
 
-def test_a_dependency_without_parentheses_is_refused() -> None:
+def test_a_dependency_without_parentheses_is_rejected() -> None:
     """It would protect nothing, because FastAPI would only call `requires` itself."""
     with pytest.raises(FastAPIError, match="NoParentheses"):
         FastAPI().get("/salaries", dependencies=[Depends(requires)])(lambda: 1)

@@ -1,4 +1,4 @@
-"""HTTP clients that find services by name, with real servers on loopback."""
+"""HTTP client adapters that resolve services by name, against real servers on loopback."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_an_unknown_name_with_a_port_is_a_host(host: str, port: int | None, expe
 
 @contextmanager
 def server(name: str, status: int = 200) -> Iterator[int]:
-    """Run a server that answers with the request as it received it; return its port."""
+    """Run a server that echoes each request, and return its port."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -74,7 +74,7 @@ def server(name: str, status: int = 200) -> Iterator[int]:
 
 @pytest.fixture
 def ports() -> Iterator[list[int]]:
-    """The ports of a server that works, of one that answers 503, and of none."""
+    """The ports of a healthy server, a server that returns 503, and a closed port."""
     with ExitStack() as stack:
         found = [stack.enter_context(server("good"))]
         found.append(stack.enter_context(server("broken", status=503)))
@@ -82,7 +82,7 @@ def ports() -> Iterator[list[int]]:
 
 
 def announce(nodes: list[Any], ports: list[int]) -> None:
-    """Announce a service `billing` with one instance per node, and one of them by its URL."""
+    """Announce a `billing` service with one instance per node, one of them by URL."""
     for node, port in zip(nodes, ports, strict=True):
         node.discovery.announce("billing", port=port)
     nodes[0].discovery.announce("billing", labels={"url": f"http://127.0.0.1:{ports[0]}/v1"})
@@ -106,7 +106,7 @@ def with_requests(node: Any) -> Any:
 
 
 @pytest.mark.parametrize("open_client", [with_httpx, with_requests])
-def test_a_client_finds_a_service_and_repeats_idempotent_requests_elsewhere(
+def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
     open_client: Callable[[Any], Any], ports: list[int]
 ) -> None:
     with testing.nodes(3) as nodes, open_client(nodes[0]) as client:
@@ -141,7 +141,7 @@ def test_a_client_finds_a_service_and_repeats_idempotent_requests_elsewhere(
         assert best.node == "n0"
         assert any(each.reasons for each in others)
 
-        # A POST is sent once, and its outcome reaches the program.
+        # A POST is sent once, and its outcome reaches the application.
         nodes[0].discovery.withdraw("billing")
         nodes[2].discovery.withdraw("billing")
         testing.eventually(
@@ -155,7 +155,7 @@ def test_a_client_finds_a_service_and_repeats_idempotent_requests_elsewhere(
         )
         assert nodes[0].router.statistics().endpoints[0].retries == before.retries
 
-        # Other hosts are no services, and unknown names are.
+        # Other hosts aren't treated as services, but unknown names are.
         assert client.get(f"http://127.0.0.1:{ports[0]}/x").json()["path"] == "/x"
         with pytest.raises(NoMemberError, match="'biling'"):
             client.get("http://biling/")
@@ -173,7 +173,7 @@ def test_only_a_status_about_the_instance_itself_opens_its_circuit(
                 assert client.post("http://billing/pay").status_code == status
 
 
-def test_a_program_with_asyncio_uses_the_router_for_its_requests(ports: list[int]) -> None:
+def test_an_asyncio_application_uses_the_router_for_its_requests(ports: list[int]) -> None:
     async def main() -> None:
         async with testing.nodes(3) as nodes:
             await asyncio.to_thread(announce, nodes, ports)

@@ -1,4 +1,4 @@
-"""Strangers cannot exhaust the file descriptors of a node through its HTTP server."""
+"""Unauthenticated clients can't exhaust a node's file descriptors through its HTTP server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
     running.stop()
 
 
-def test_a_connection_without_a_whole_request_is_closed(
+def test_a_connection_with_an_incomplete_request_is_closed(
     address: tuple[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "REQUEST_TIMEOUT", 0.2)
@@ -32,7 +32,7 @@ def test_a_connection_without_a_whole_request_is_closed(
             assert stranger.recv(1) == b""
 
 
-def test_connections_take_only_a_part_of_the_descriptors(
+def test_connections_use_only_a_share_of_the_file_descriptors(
     address: tuple[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (8, 8))

@@ -44,7 +44,7 @@ async def count(node: Any, last: int) -> AsyncIterator[int]:
 
 @pytest.fixture(scope="module")
 def connect() -> Iterator[Connect]:
-    """Returns a client of a new application, with these scopes or else the token of the node."""
+    """Returns a client for a new application, using the given scopes or the node's token."""
     with blocking.open(settings=microos.Settings.local(secret=format_key(bytes(KEY_SIZE)))) as node:
         node.wait_ready()
         secret = node.auth.accounts.create("ann", scopes=["admin", "kv:read", "kv:write"])

@@ -1,4 +1,4 @@
-"""Durable events as CloudEvents, with the official SDK as the other side."""
+"""Durable events as CloudEvents, tested against the official SDK."""
 
 from __future__ import annotations
 
@@ -88,12 +88,12 @@ SENT = [
 
 
 @pytest.mark.parametrize("mode", ["binary", "structured", "batch"])
-def test_cloud_events_return_as_they_were_sent(client: TestClient, mode: str) -> None:
+def test_cloud_events_round_trip(client: TestClient, mode: str) -> None:
     sent = [
         CloudEvent({**each.get_attributes(), "type": f"{mode}.sent"}, each.get_data())
         for each in SENT
     ]
-    for _ in range(2):  # They are published once.
+    for _ in range(2):  # The duplicates are published only once.
         if mode == "batch":
             body = b"[%b]" % b",".join(JSON.write(each) for each in sent)
             answers = [client.post("/events", content=body, headers={"content-type": BATCH})]
@@ -110,7 +110,7 @@ def test_cloud_events_return_as_they_were_sent(client: TestClient, mode: str) ->
         assert before.get_attributes().items() <= after.get_attributes().items()
 
 
-def test_programs_and_cloud_events_have_the_same_events(
+def test_the_python_api_and_cloud_events_see_the_same_events(
     node: blocking.Node, client: TestClient
 ) -> None:
     message = http.to_structured(cloud_event("7", {"total": 5}, subject="o-7"), JSON)
@@ -135,7 +135,7 @@ def test_programs_and_cloud_events_have_the_same_events(
     assert len(read(client, key="o-7", since=paid.get_time().isoformat()[:-6] + "Z")) == 2
 
 
-def test_a_value_that_is_not_what_its_type_says_can_be_read(
+def test_a_value_that_does_not_match_its_content_type_can_be_read(
     node: blocking.Node, client: TestClient
 ) -> None:
     node.event.topic("note.sent").publish("{", key="n", content_type="application/json")
@@ -168,7 +168,7 @@ def test_values_that_json_cannot_represent_do_not_hide_the_other_events(
     assert [event["data"] for event in reversed(latest)] == plain
 
 
-def test_metadata_and_numbers_that_cloud_events_forbid_are_left_out(
+def test_metadata_and_numbers_that_cloud_events_forbid_are_omitted(
     node: blocking.Node, client: TestClient
 ) -> None:
     metadata = {"-": "a", "data": "b", "source": "", "subject": "", "note": ""}
@@ -190,7 +190,7 @@ def test_the_time_of_an_event_retains_its_nanoseconds(client: TestClient) -> Non
     assert [each["time"] for each in found] == [event["time"]] * 2
 
 
-def test_requests_that_wait_do_not_keep_health_checks_from_an_answer(
+def test_waiting_requests_do_not_block_health_checks(
     client: TestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     release, waiting = threading.Event(), threading.Semaphore(0)
@@ -242,7 +242,7 @@ REQUIRED = {"specversion": "1.0", "id": "1", "source": "/a", "type": "t"}
         ({"data": 1 << 70}, "data"),
     ],
 )
-def test_an_invalid_event_is_refused_with_the_name_of_its_attribute(
+def test_an_invalid_event_is_rejected_with_the_name_of_its_attribute(
     client: TestClient, change: dict[str, Any], name: str
 ) -> None:
     events = [{**REQUIRED, "type": "never"}, {**REQUIRED, **change}]
@@ -268,7 +268,7 @@ def test_a_batch_fails_with_503_only_if_none_of_it_was_published(stored: int, st
     assert error_response(raised.value).status == status
 
 
-def test_a_write_needs_the_token_and_has_a_limit(client: TestClient) -> None:
+def test_a_write_needs_the_token_and_has_a_size_limit(client: TestClient) -> None:
     message = http.to_binary(cloud_event("9", {}), JSON)
     wrong = {**message.headers, "authorization": "Bearer 0"}
     assert client.post("/events", content=message.body, headers=wrong).status_code == 401
@@ -280,7 +280,7 @@ def test_a_write_needs_the_token_and_has_a_limit(client: TestClient) -> None:
     assert (invalid.status_code, "data" in invalid.text) == (422, True)
 
 
-def test_new_events_can_be_followed_and_continued(node: blocking.Node, client: TestClient) -> None:
+def test_new_events_can_be_followed_and_resumed(node: blocking.Node, client: TestClient) -> None:
     topic = node.event.topic("parcel.sent")
     topic.publish("before")
     node.event.topic("parcel.lost").publish("other topic")

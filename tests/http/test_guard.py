@@ -1,4 +1,4 @@
-"""Attacks on the HTTP API. Each changes one thing about a request that is allowed."""
+"""Attacks on the HTTP API. Each changes one aspect of an otherwise valid request."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def basic(credentials: str) -> dict[str, str]:
 
 @cache
 def mounted(token: str = TOKEN) -> ASGIApp:
-    """Return a program that mounts the application. Its node has nothing but a token."""
+    """Return an application that mounts the API, backed by a fake node with only a token."""
     app = FastAPI()
     app.mount("/microos", create_app(SimpleNamespace(http_token=token)))
     return cast(ASGIApp, app)
@@ -45,7 +45,7 @@ def ask(
     query: str = "",
     **scope: Any,
 ) -> tuple[int, bytes]:
-    """Send a request that is allowed, apart from the given changes. Return (status, body)."""
+    """Send a valid request with the given changes applied, and return (status, body)."""
     pairs = [*{**HEADERS, **(headers or {})}.items(), *more]
     request: Scope = {
         "type": "http",
@@ -84,7 +84,7 @@ def ask(
         {"headers": {"origin": "http://127.0.0.1:7980"}},
     ],
 )
-def test_a_program_on_this_machine_with_the_token_is_answered(request_: dict[str, Any]) -> None:
+def test_a_local_client_with_the_token_is_served(request_: dict[str, Any]) -> None:
     status, body = ask(mounted(), **request_)
 
     assert (status, b"/overview" in body) == (200, True)
@@ -116,13 +116,13 @@ def test_a_program_on_this_machine_with_the_token_is_answered(request_: dict[str
         (403, {"server": ("10.0.0.9", 7980)}),
         (403, {"server": ("/run/shop.sock", None)}),
         (403, {"server": None}),
-        # Let a proxy on this machine connect.
+        # Connect through a local proxy.
         (403, {"headers": {"x-forwarded-for": "127.0.0.1"}}),
         (403, {"headers": {"x-forwarded-host": "127.0.0.1"}}),
         (403, {"headers": {"forwarded": "for=127.0.0.1"}}),
         (403, {"headers": {"x-real-ip": "127.0.0.1"}}),
         (403, {"headers": {"via": "1.1 proxy"}}),
-        # Let a browser on this machine connect: DNS rebinding, and requests of other websites.
+        # Connect through a local browser: DNS rebinding and cross-site requests.
         (403, {"headers": {"host": "evil.example"}}),
         (403, {"headers": {"host": "evil.example:7980"}}),
         (403, {"headers": {"host": "127.0.0.1.evil.example"}}),
@@ -135,7 +135,7 @@ def test_a_program_on_this_machine_with_the_token_is_answered(request_: dict[str
         (403, {"headers": {"origin": "null"}}),
     ],
 )
-def test_every_other_request_is_refused(status: int, request_: dict[str, Any]) -> None:
+def test_every_other_request_is_denied(status: int, request_: dict[str, Any]) -> None:
     found, body = ask(mounted(), **request_)
 
     assert (found, b"/overview" in body, TOKEN.encode() in body) == (status, False, False)
@@ -157,7 +157,7 @@ def test_the_guard_covers_all_paths_and_methods(path: str, method: str) -> None:
     ("method", "path"),
     [(each.method, each.path) for each in bindings() if not each.operation.scope.endswith(":read")],
 )
-def test_the_token_of_the_node_changes_nothing(method: str, path: str) -> None:
+def test_the_node_token_is_read_only(method: str, path: str) -> None:
     status, body = ask(mounted(), path=f"/microos/api/v1{path}", method=method)
 
     assert (status, b"microos account create" in body) == (403, True)
@@ -169,19 +169,20 @@ PAGE = {"origin": "http://127.0.0.1:7980", "x-microos-console": "1"}
 @pytest.mark.parametrize(
     ("status", "headers"),
     [
-        (422, {}),  # A program. The body is empty.
+        (422, {}),  # A non-browser client with an empty body.
         (422, PAGE),
-        (422, {**PAGE, "host": "shop.example", "origin": "https://shop.example"}),  # By a proxy.
+        # Through a proxy.
+        (422, {**PAGE, "host": "shop.example", "origin": "https://shop.example"}),
         (403, {**PAGE, "origin": "http://evil.example"}),
         (403, {**PAGE, "origin": "http://127.0.0.1:8000"}),
         (403, {**PAGE, "origin": "null"}),
         (403, {"origin": PAGE["origin"]}),
-        # Browsers send these by themselves.
+        # Browsers send these automatically.
         (401, {"authorization": basic("ann:a.b.c")["authorization"]}),
         (401, {"authorization": "", "cookie": "token=a.b.c"}),
     ],
 )
-def test_no_other_website_can_change_something_with_an_account(
+def test_cross_site_requests_cannot_make_changes_with_an_account(
     status: int, headers: dict[str, str]
 ) -> None:
     identity = Identity("ann", frozenset())
@@ -192,7 +193,7 @@ def test_no_other_website_can_change_something_with_an_account(
     assert ask(app, headers, path="/api/v1/calls", method="POST")[0] == status
 
 
-def test_without_a_token_only_health_and_metrics_are_answered() -> None:
+def test_without_a_token_only_health_and_metrics_are_served() -> None:
     assert ask(mounted(""), {"authorization": "Bearer "})[0] == 401
     assert ask(mounted(""), basic("microos:"))[0] == 401
     open_to_all = {"host": "shop.example", "authorization": "", "x-forwarded-for": "10.0.0.9"}

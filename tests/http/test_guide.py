@@ -1,4 +1,4 @@
-"""Runs the program and the commands of docs/http.md."""
+"""Runs the application and the commands in docs/http.md."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ exec > answers
 
 
 def json_of(text: str) -> list[Any]:
-    """Return the values of JSON in a text. `curl` writes no line ends."""
+    """Parse concatenated JSON values, since `curl` doesn't separate them with newlines."""
     found, decoder = [], json.JSONDecoder()
     while text := text.strip():
         value, end = decoder.raw_decode(text)
@@ -39,7 +39,7 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     guide, own = GUIDE.read_text(encoding="utf-8"), f"127.0.0.1:{free_port()}"
     guide = guide.replace("127.0.0.1:7946", own).replace("7980", str(free_port()))
     guide = guide.replace("microos-node ", f"microos-node --bind {own} --data-dir data ")
-    # This answer has no end.
+    # This response never ends.
     guide = re.sub("^(curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", guide, flags=re.MULTILINE)
     (program,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "shop.py").write_text(program)
@@ -58,7 +58,7 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     try:
         code = shell.wait(3 * TIMEOUT)
     finally:
-        os.killpg(shell.pid, signal.SIGKILL)  # Also the programs in the background.
+        os.killpg(shell.pid, signal.SIGKILL)  # Kill the background processes too.
 
     assert code == 0, (tmp_path / "log").read_text()
     answers = json_of((tmp_path / "answers").read_text())

@@ -1,4 +1,4 @@
-"""The authorization server, asked by unmodified clients of other libraries, and attacked."""
+"""The OAuth authorization server, tested with unmodified third-party clients and with attacks."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ VERIFIER = "v" * 43
 
 
 class Server:
-    """A cluster with the accounts of a user and of some programs."""
+    """A cluster with one user account and several client accounts."""
 
     def __init__(self, nodes: Processes, secrets: dict[str, str]) -> None:
         self.nodes = nodes
@@ -62,7 +62,7 @@ class Server:
         return requests.post(f"{self.urls[index]}/oauth/{path}", data=form, timeout=10)
 
     def login_url(self, **changes: str) -> str:
-        """Return a link to the login page of a program without a secret."""
+        """Return the login page URL for a public client."""
         query = {
             "response_type": "code",
             "client_id": "page",
@@ -79,7 +79,7 @@ class Server:
     def tokens(
         self, code: str, changes: Mapping[str, str] = {}, index: int = 1
     ) -> requests.Response:
-        """Exchange a code, usually at another node than the one of the login page."""
+        """Exchange a code, by default on a different node than served the login page."""
         form = {
             "grant_type": "authorization_code",
             "code": code,
@@ -118,7 +118,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 def log_in(url: str, name: str = "ann", password: str = PASSWORD) -> requests.Response:
-    """Fill in the login page, as a browser does; return the answer."""
+    """Submit the login form as a browser would, and return the response."""
     with requests.Session() as browser:
         page = browser.get(url, timeout=10)
         value = re.search(r'name="form" value="([^"]+)"', page.text)
@@ -128,7 +128,7 @@ def log_in(url: str, name: str = "ann", password: str = PASSWORD) -> requests.Re
 
 
 def answer_of(response: requests.Response) -> dict[str, str]:
-    """Return the parameters with which a program gets back the browser."""
+    """Return the query parameters of the redirect back to the client."""
     assert response.status_code == 303, response.text
     return {name: value[0] for name, value in parse_qs(response.headers["location"]).items()}
 
@@ -176,7 +176,7 @@ def test_authlib_completes_all_flows(server: Server) -> None:
 def test_requests_oauthlib_completes_all_flows(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("OAUTHLIB_INSECURE_TRANSPORT", "1")  # It insists on https otherwise.
+    monkeypatch.setenv("OAUTHLIB_INSECURE_TRANSPORT", "1")  # oauthlib insists on HTTPS otherwise.
     urls = server.metadata()
     with OAuth2Session(client=BackendApplicationClient("billing")) as session:
         token = session.fetch_token(urls["token_endpoint"], client_secret=server.secrets["billing"])
@@ -190,7 +190,7 @@ def test_requests_oauthlib_completes_all_flows(
         )
         second = session.refresh_token(urls["token_endpoint"], client_id="page")
         assert second["access_token"] != first["access_token"]
-        # As after a lost answer. The second repetition shows that the token was copied.
+        # The first reuse looks like a retry after a lost response; the second reveals theft.
         repeat = partial(session.refresh_token, urls["token_endpoint"], first["refresh_token"])
         assert repeat(client_id="page")["refresh_token"] != second["refresh_token"]
         with pytest.raises(InvalidGrantError, match="used before"):
@@ -237,7 +237,7 @@ def refusal(response: requests.Response) -> tuple[int, str]:
     return response.status_code, response.json()["error"]
 
 
-def test_a_copied_code_or_refresh_token_ends_the_login(server: Server) -> None:
+def test_a_stolen_code_or_refresh_token_revokes_the_login(server: Server) -> None:
     code = server.code()
     first = server.tokens(code).json()
     assert server.is_active(first["access_token"])
@@ -250,7 +250,7 @@ def test_a_copied_code_or_refresh_token_ends_the_login(server: Server) -> None:
 
     stolen = server.tokens(server.code()).json()["refresh_token"]
     newest = refresh(stolen, 0).json()
-    # The thief seems to be the program, which may have lost the answer. Its next request shows it.
+    # The thief looks like the client retrying a lost response, until the client's next request.
     thief = refresh(stolen, 1).json()
     assert refusal(refresh(newest["refresh_token"], 0)) == (400, "invalid_grant")
     assert refusal(refresh(thief["refresh_token"], 1)) == (400, "invalid_grant")
@@ -272,12 +272,14 @@ def test_a_code_needs_its_verifier_its_url_and_its_client(server: Server) -> Non
         {"redirect_uri": f"{PAGE}&more"},
         {"redirect_uri": PAGE.replace("localhost", "localhost:8000@evil.example")},
         {"redirect_uri": PAGE.upper()},
-        {"redirect_uri": SHOP},  # Of another program.
+        {"redirect_uri": SHOP},  # This URL belongs to another client.
         {"client_id": "nobody"},
         {"client_id": "ann"},
     ],
 )
-def test_no_browser_is_sent_to_an_unregistered_url(server: Server, change: dict[str, str]) -> None:
+def test_no_browser_is_redirected_to_an_unregistered_url(
+    server: Server, change: dict[str, str]
+) -> None:
     for url in (server.login_url(**change), f"{server.login_url()}&{urlencode(change)}"):
         found = requests.get(url, allow_redirects=False, timeout=10)
         assert (found.status_code, "location" in found.headers) == (400, False)
@@ -290,10 +292,11 @@ def test_no_browser_is_sent_to_an_unregistered_url(server: Server, change: dict[
         ({"code_challenge": ""}, "invalid_request"),
         ({"code_challenge": VERIFIER, "code_challenge_method": "plain"}, "invalid_request"),
         ({"response_type": "token"}, "unsupported_response_type"),
-        ({"scope": "orders:read admin"}, "invalid_scope"),  # Ann has it, but not the program.
+        # Ann has this scope, but the client doesn't.
+        ({"scope": "orders:read admin"}, "invalid_scope"),
     ],
 )
-def test_a_program_learns_why_its_request_is_refused(
+def test_a_client_is_told_why_its_request_is_rejected(
     server: Server, change: dict[str, str], error: str
 ) -> None:
     found = requests.get(server.login_url(**change), allow_redirects=False, timeout=10)
@@ -333,7 +336,7 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
     def attempt(name: str, password: str) -> int:
         return log_in(server.login_url(), name, password).status_code
 
-    # A password opens only the login page, and a client secret only the other paths.
+    # A password works only on the login page, and a client secret only on the other paths.
     form = {"grant_type": "client_credentials", "client_id": "ann", "client_secret": PASSWORD}
     assert refusal(server.post("token", form)) == (401, "invalid_client")
     assert attempt("billing", server.secrets["billing"]) == 403
@@ -407,7 +410,7 @@ def test_a_request_does_not_run_long_after_it_was_sent(monkeypatch: pytest.Monke
         ("revoke", {"client_secret": "wrong", "token": "x"}, (401, "invalid_client")),
     ],
 )
-def test_errors_have_the_names_of_the_standard(
+def test_errors_use_the_standard_error_codes(
     server: Server, path: str, form: dict[str, str], expected: tuple[int, str]
 ) -> None:
     valid = {"client_id": "billing", "client_secret": server.secrets["billing"]}
@@ -417,7 +420,7 @@ def test_errors_have_the_names_of_the_standard(
     assert refusal(server.post(path, {**valid, **form})) == expected
 
 
-def test_only_the_owner_of_a_token_can_inspect_or_end_it(server: Server) -> None:
+def test_only_the_owner_of_a_token_can_introspect_or_revoke_it(server: Server) -> None:
     tokens = server.tokens(server.code()).json()
     billing = {"client_id": "billing", "client_secret": server.secrets["billing"]}
     for token in (tokens["access_token"], tokens["refresh_token"]):
@@ -425,11 +428,11 @@ def test_only_the_owner_of_a_token_can_inspect_or_end_it(server: Server) -> None
         assert found.json() == {"active": False}
         found = server.post("revoke", {**billing, "token": token})
         assert refusal(found) == (400, "unauthorized_client")
-        # Anybody can claim to be a program without a secret.
+        # Anyone can claim to be a public client.
         found = server.post("revoke", {"client_id": "console", "token": token})
         assert refusal(found) == (400, "unauthorized_client")
     assert server.is_active(tokens["access_token"])
-    # An ended token is no error, and neither is a text that never was one.
+    # Revoking an already revoked token or an arbitrary string is not an error.
     for token in (tokens["refresh_token"], tokens["refresh_token"], "x"):
         assert server.post("revoke", {"client_id": "page", "token": token}, 1).status_code == 200
     eventually(lambda: not server.is_active(tokens["access_token"]), "the login has ended")
@@ -438,7 +441,7 @@ def test_only_the_owner_of_a_token_can_inspect_or_end_it(server: Server) -> None
 def test_an_account_uses_the_api_over_the_network_with_the_scopes_of_the_commands(
     server: Server,
 ) -> None:
-    # The token of a node would be refused with these.
+    # A node token would be denied with these headers.
     remote = {"Host": "shop.example", "X-Forwarded-For": "10.0.0.9"}
     body = '{"specversion": "1.0", "id": "1", "source": "/shop", "type": "order.placed"}'
 
@@ -480,7 +483,7 @@ def test_logins_continue_at_other_nodes_after_a_crash(server: Server) -> None:
     nodes, leader = server.nodes, server.nodes.leader()
     token = server.tokens(server.code(), index=nodes.all.index(leader)).json()
     leader.kill()
-    nodes.leader()  # Waits for a new one.
+    nodes.leader()  # Wait for a new leader.
     left = nodes.all.index(nodes.running[0])
 
     assert server.is_active(token["access_token"], left)

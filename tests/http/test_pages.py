@@ -1,4 +1,4 @@
-"""The files of the web console, without a browser and without a node."""
+"""The web console's static files, without a browser or a node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def test_the_console_is_small() -> None:
     responses = [client.get(f"/{prefix}/{path.relative_to(FOLDER)}") for path in SERVED]
 
     assert {response.status_code for response in responses} == {200}
-    assert sum(response.num_bytes_downloaded for response in responses) < 80_000  # With gzip.
+    # Measured with gzip.
+    assert sum(response.num_bytes_downloaded for response in responses) < 80_000
 
 
 def test_the_console_loads_nothing_from_other_hosts() -> None:
@@ -60,7 +61,7 @@ def directives_of(page: Any) -> set[str]:
     return {each.strip() for each in page.headers["content-security-policy"].split(";")}
 
 
-def test_a_program_serves_the_console_under_its_own_path() -> None:
+def test_an_application_serves_the_console_under_its_own_path() -> None:
     app = FastAPI()
     app.mount("/tools/microos", create_app())
     client = TestClient(app)
@@ -79,7 +80,7 @@ def test_a_program_serves_the_console_under_its_own_path() -> None:
         "text/css",
         "text/javascript",
     }
-    # A page of an older version may not load new files.
+    # A page from an older version must not load newer files.
     old = re.sub("[0-9a-f]{16}", "0" * 16, addresses[0])
     assert client.get(f"/tools/microos/{old}").status_code == 404
     assert client.get("/tools/microos/console/../../api.py").status_code == 404

@@ -1,4 +1,4 @@
-"""The HTTP application, asked by Prometheus and mounted in a web application."""
+"""The HTTP application, scraped by Prometheus and mounted in a web application."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def price(item: str) -> int:
 
 
 def get(url: str) -> tuple[int, Any]:
-    """Return (status, JSON) of an answer."""
+    """Return the status and JSON body of a response."""
     try:
         with urllib.request.urlopen(url, timeout=5.0) as answer:
             return answer.status, json.load(answer)
@@ -53,7 +53,7 @@ def node(tmp_path: Path) -> Iterator[tuple[Process, str]]:
         yield nodes.all[0], f"http://{address}"
 
 
-def test_a_node_tells_whether_it_is_alive_and_ready(node: tuple[Process, str]) -> None:
+def test_a_node_reports_liveness_and_readiness(node: tuple[Process, str]) -> None:
     process, url = node
 
     healthy = {"status": "pass", "node": process.name, "reason": ""}
@@ -88,7 +88,7 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
         return found[0]
 
     def ready(status: str, state: str) -> str:
-        """Wait for an answer with this status and a check in this state; return its reason."""
+        """Wait for a response with this status and a check in this state, and return its reason."""
 
         def answer() -> Any:
             given = client.get("/health/ready")
@@ -140,7 +140,7 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
         try:
             with urllib.request.urlopen(f"http://{own}/api/v1/query?query={query}") as answer:
                 found = json.load(answer)["data"]["result"]
-        except urllib.error.URLError:  # It is starting.
+        except urllib.error.URLError:  # Prometheus is still starting.
             return ""
         return str(found[0]["value"][1]) if found else ""
 
@@ -193,7 +193,7 @@ def test_the_application_can_be_mounted_and_shows_all_metrics() -> None:
     assert found["microos_queue_length", "portal.requests"] >= 0
 
 
-def test_a_missing_package_and_a_used_port_are_named(node: tuple[Process, str]) -> None:
+def test_a_missing_package_and_a_port_in_use_are_reported(node: tuple[Process, str]) -> None:
     used = node[1].removeprefix("http://")
     code = (
         "import sys; sys.modules['uvicorn'] = None\n"

@@ -1,4 +1,4 @@
-"""The same tests for buckets in the cluster, in memory, on Redis and on memcached."""
+"""Conformance tests for buckets in the cluster, in memory, on Redis and on memcached."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SERVERS = {
     "redis": ["redis-server", "--save", "", "--bind", "127.0.0.1", "--port"],
     "memcached": ["memcached", "-l", "127.0.0.1", "-u", getpass.getuser(), "-p"],
 }
-"""The commands of the servers, without the port."""
+"""The command line of each server, without the port."""
 
 
 async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> None:

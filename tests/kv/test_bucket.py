@@ -1,4 +1,4 @@
-"""Buckets on the store of a single node that answers immediately."""
+"""Buckets on a single-node store that responds synchronously."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def formed_ring() -> RingChanged:
 
 
 class Local:
-    """The driver of a cluster with a single node."""
+    """A KV driver for a single-node cluster."""
 
     def __init__(self, *, formed: bool = True) -> None:
         self.now = 100.0
@@ -211,7 +211,7 @@ async def test_every_supported_type_can_be_stored(type: Any, value: object) -> N
 
 
 @pytest.mark.parametrize(("type", "value", "why"), UNFIT)
-async def test_a_value_of_the_wrong_type_is_refused(type: Any, value: object, why: str) -> None:
+async def test_a_value_of_the_wrong_type_is_rejected(type: Any, value: object, why: str) -> None:
     things = Local().bucket(type)
 
     with pytest.raises(TypeError, match=re.escape(why)) as refused:
@@ -223,7 +223,7 @@ async def test_a_value_of_the_wrong_type_is_refused(type: Any, value: object, wh
     assert not await things.exists("k")
 
 
-async def test_a_value_that_is_too_long_is_refused() -> None:
+async def test_a_value_that_is_too_long_is_rejected() -> None:
     things = Local().bucket(bytes)
 
     with pytest.raises(LimitError, match="bucket 'things', key 'k': the value is") as refused:
@@ -313,7 +313,7 @@ async def test_all_combinations_of_options_work(stored: str | None) -> None:
 def expect(
     if_absent: bool, wanted: int | None, known: int, level: str | None, repeat: str | None
 ) -> str:
-    """Return why a put is refused, or an empty text if it succeeds."""
+    """Return the reason that a put is rejected, or "" if it succeeds."""
     if if_absent and wanted:
         return "contradiction"
     condition = 0 if if_absent else wanted
@@ -326,7 +326,7 @@ def expect(
     return "exists" if condition == 0 else "version" if known else "absent"
 
 
-async def test_update_keeps_the_remaining_lifetime_of_the_value() -> None:
+async def test_update_keeps_the_remaining_ttl_of_the_value() -> None:
     local = Local()
     things = local.bucket(int, ttl=60.0)
     await things.put("k", 1, ttl=10.0)
@@ -380,7 +380,7 @@ async def test_each_attempt_of_an_update_gets_a_fresh_initial_value(
     assert operations == 6
 
 
-async def test_a_full_store_refuses_growth_but_accepts_deletes() -> None:
+async def test_a_full_store_rejects_growth_but_accepts_deletes() -> None:
     local = Local()
     local.core.replica.store.size_max = 3000
     things = local.bucket(bytes)
@@ -395,7 +395,7 @@ async def test_a_full_store_refuses_growth_but_accepts_deletes() -> None:
     await things.put("c", bytes(1000))
 
 
-async def test_put_many_names_the_values_that_were_not_written() -> None:
+async def test_put_many_reports_the_values_that_were_not_written() -> None:
     local = Local()
     local.core.replica.store.size_max = 3000
     things = local.bucket(bytes)
@@ -411,7 +411,7 @@ async def test_put_many_names_the_values_that_were_not_written() -> None:
     assert await things.get_many(["a", "b", "c", "d"]) == {"a": bytes(1000), "b": bytes(1000)}
 
 
-async def test_expire_changes_the_lifetime_and_keeps_the_value() -> None:
+async def test_expire_changes_the_ttl_and_keeps_the_value() -> None:
     local = Local()
     things = local.bucket(int)
     await things.put("k", 7)

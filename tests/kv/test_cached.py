@@ -1,4 +1,4 @@
-"""`microos.cached`: one caller loads a value for all."""
+"""`microos.cached`: one caller loads the value on behalf of all the others."""
 
 from __future__ import annotations
 
@@ -84,15 +84,15 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
         assert await ask_all("Oslo") == [1] * 15
         assert loads == [("Oslo", 1), ("Rome", 1)]
 
-        # Nobody gets an expired value, not even while it is being replaced.
+        # An expired value is never returned, even while it is being refreshed.
         await cluster.sleep(6.0)
         assert await ask_all("Oslo") == [3] * 15
 
-        # The next caller takes over from one that fails, or has died.
+        # The next caller takes over when the loader fails or dies.
         fails, takes = True, 0.01
         with pytest.raises(BaseExceptionGroup):
             await ask_all("Bern")
-        await cluster.sleep(0.5)  # Until the callers that waited have failed too.
+        await cluster.sleep(0.5)  # Wait for the queued callers to fail too.
         fails = False
         assert len({*await ask_all("Bern")}) == 1
         takes = 1.0
@@ -137,7 +137,7 @@ def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
 
     async def scenario(_: Cluster) -> None:
         await ready(cluster)
-        # Each caller is cancelled at another step of the cache.
+        # Each caller is cancelled at a different step of the lookup.
         for step in range(40):
             await ask(f"Oslo {step}", 0.0005 * step)
         assert "" in found
@@ -234,7 +234,7 @@ def test_callers_do_not_queue_behind_loads_that_store_nothing(
     assert caplog.text.count("a result of weather was not cached") == 1
 
 
-def test_the_lifetime_must_be_positive() -> None:
+def test_the_ttl_must_be_positive() -> None:
     with pytest.raises(ValueError, match="ttl must be positive"):
         microos.cached(ttl=0.0)
 
@@ -362,7 +362,7 @@ def test_keys_are_the_same_in_every_process() -> None:
     assert printed == fingerprint(DISTINCT).hex()
 
 
-def test_main_programs_do_not_share_results(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_main_modules_do_not_share_results(monkeypatch: pytest.MonkeyPatch) -> None:
     async def load() -> int: ...  # type: ignore[empty-body]
 
     load.__module__ = "__main__"

@@ -1,4 +1,4 @@
-"""The core in its node: waiting, cancelling, leaving, and the status of the store."""
+"""The KV driver in a node: waiting, cancellation, leaving and store status."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def driver(cluster: Cluster, number: int) -> StoreDriver:
     return cluster[number].kv._driver
 
 
-def test_all_who_wait_for_a_node_to_be_ready_go_on() -> None:
+def test_all_tasks_waiting_for_readiness_resume() -> None:
     went: list[int] = []
 
     async def wait(cluster: Cluster, number: int) -> None:
@@ -57,7 +57,8 @@ def test_a_cancelled_operation_leaves_nothing_waiting() -> None:
         for attempt in (things.delete, things.get):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(attempt, "k")
-                await cluster.sleep(0.04)  # Less than a read waits before it asks others as well.
+                # Shorter than the delay before a read is hedged to other replicas.
+                await cluster.sleep(0.04)
                 assert cluster[0].kv.statistics().in_flight == 1
                 nursery.cancel_scope.cancel()
             assert cluster[0].kv.statistics().in_flight == 0
@@ -72,7 +73,7 @@ def test_a_cancelled_operation_leaves_nothing_waiting() -> None:
     run_cluster(scenario, 3, seed=2)
 
 
-def test_an_exception_while_sending_costs_one_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_while_sending_fails_only_one_request(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
@@ -111,8 +112,10 @@ def test_an_exception_while_sending_costs_one_request(monkeypatch: pytest.Monkey
     run_cluster(scenario, 3, seed=5)
 
 
-def test_a_request_that_cannot_be_encoded_costs_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other requests of the same turn are sent nevertheless."""
+def test_a_request_that_cannot_be_encoded_does_not_affect_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The other requests from the same event loop iteration are still sent."""
 
     def fail(message: object) -> bytes:
         if isinstance(message, CoordinateRequest) and message.name.endswith(b"bad"):
@@ -142,7 +145,7 @@ def test_a_request_that_cannot_be_encoded_costs_no_other(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("timeout", [1e17, 1e307])
-def test_a_write_under_a_condition_may_wait_for_ever(timeout: float) -> None:
+def test_a_conditional_write_may_wait_forever(timeout: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
@@ -155,7 +158,7 @@ def test_a_write_under_a_condition_may_wait_for_ever(timeout: float) -> None:
     run_cluster(scenario, 5, seed=5)
 
 
-def test_background_work_goes_on_after_exceptions_while_sending(
+def test_background_work_continues_after_exceptions_while_sending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -183,7 +186,7 @@ def test_background_work_goes_on_after_exceptions_while_sending(
     run_cluster(scenario, 3, seed=5, settings=brief)
 
 
-def test_operations_that_are_done_at_once_let_others_run_as_well() -> None:
+def test_operations_that_complete_immediately_still_yield_to_other_tasks() -> None:
     """A single node sends no requests, so a loop over keys might never let other tasks run."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -209,7 +212,7 @@ def test_operations_that_are_done_at_once_let_others_run_as_well() -> None:
     run_cluster(scenario, 1, seed=8, seeds=1)
 
 
-def test_an_operation_before_the_start_is_refused() -> None:
+def test_an_operation_before_the_start_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
@@ -223,7 +226,7 @@ def test_an_operation_before_the_start_is_refused() -> None:
     run_cluster(scenario, 1, seed=3, seeds=1)
 
 
-def test_the_store_says_what_it_keeps() -> None:
+def test_the_store_reports_what_it_holds() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
@@ -246,7 +249,7 @@ def test_the_store_says_what_it_keeps() -> None:
     run_cluster(scenario, 3, seed=4)
 
 
-def test_what_is_put_on_a_leaving_node_is_not_lost() -> None:
+def test_a_write_on_a_leaving_node_is_not_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
@@ -277,7 +280,7 @@ def test_what_is_put_on_a_leaving_node_is_not_lost() -> None:
     run_cluster(scenario, 4, seed=5)
 
 
-def test_operations_of_one_turn_travel_together_and_large_values_one_by_one() -> None:
+def test_concurrent_operations_are_batched_and_large_values_are_sent_separately() -> None:
     small = {f"small {number}": b"." for number in range(200)}
     large = {f"large {number}": bytes(600_000) for number in range(20)}
     wanted = small | large
@@ -328,7 +331,7 @@ def test_operations_of_one_turn_travel_together_and_large_values_one_by_one() ->
     run_cluster(scenario, 3, seed=6)
 
 
-def test_a_refused_write_while_owners_change_leaves_the_value_its_version() -> None:
+def test_a_rejected_write_during_an_ownership_change_preserves_the_version() -> None:
     keys = [f"key {number}" for number in range(100)]
     renewed = 0
 
@@ -357,4 +360,4 @@ def test_a_refused_write_while_owners_change_leaves_the_value_its_version() -> N
 
     run_cluster(scenario, 2, seed=7, first=1, seeds=1)
 
-    assert renewed, "no value was brought to a quorum by a refused write"
+    assert renewed, "no rejected write repaired a value to a quorum"

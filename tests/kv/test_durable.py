@@ -153,7 +153,7 @@ def test_contended_increments_count_once_and_starve_no_node() -> None:
                 nursery.start_soon(count, node)
 
         assert sorted(counts) == list(range(1, 361))
-        # The updates of a node share commands, and none of these conflicts with another node's.
+        # A node's updates are batched into commands, and none conflicts with another node's.
         assert cluster[0].statistics().raft_applied_index - first < 120
 
     run_cluster(scenario, 6, first=3)

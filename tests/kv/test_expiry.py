@@ -23,7 +23,7 @@ WRITES: dict[str, Callable[[Bucket[int], str, float], Awaitable[object]]] = {
 
 
 async def visible(cluster: Cluster, name: str, keys: list[str]) -> int:
-    """Return the most keys that any node reads at any level."""
+    """Return the highest number of keys that any node reads at any consistency level."""
     buckets = [node.kv.bucket(name, int) for node in cluster.nodes]
     # Level `one` comes first, because a quorum read repairs the replicas.
     found = [await bucket.get_many(keys, consistency="one") for bucket in buckets]

@@ -32,7 +32,7 @@ class FakeKernel:
     """A ring of three nodes. `c` is dead and was started twice. Records submitted commands."""
 
     def __init__(self) -> None:
-        # This object plays all the parts of the kernel.
+        # This object stands in for every part of the kernel.
         self.members = self.ring = self.log = self
         self.state = RingState()
         for number, boot in enumerate((1, 2), 1):
@@ -84,7 +84,7 @@ def kv_on(kernel: FakeKernel) -> Kv:
 
 
 @pytest.mark.parametrize("name", ["c", C])
-async def test_all_processes_of_a_dead_node_are_declared_gone(name: str) -> None:
+async def test_all_processes_of_a_dead_node_are_force_removed(name: str) -> None:
     kernel = FakeKernel()
 
     count = await kv_on(kernel).force_remove(name, timeout=2.0)
@@ -96,7 +96,7 @@ async def test_all_processes_of_a_dead_node_are_declared_gone(name: str) -> None
 
 
 @pytest.mark.parametrize("name", ["a", A, "b", B])
-async def test_an_alive_or_suspect_node_is_refused(name: str) -> None:
+async def test_an_alive_or_suspect_node_is_rejected(name: str) -> None:
     kernel = FakeKernel()
 
     with pytest.raises(RejectedError, match=f"node '{name}' is alive and cannot be force-removed"):
@@ -105,7 +105,7 @@ async def test_an_alive_or_suspect_node_is_refused(name: str) -> None:
     assert kernel.submitted == []
 
 
-async def test_the_refusal_names_former_nodes_whose_names_others_have_now() -> None:
+async def test_the_rejection_lists_former_nodes_whose_names_have_been_reused() -> None:
     kernel = FakeKernel()
     del kernel.states[C]
 
@@ -114,7 +114,7 @@ async def test_the_refusal_names_former_nodes_whose_names_others_have_now() -> N
     await kv_on(kernel).force_remove(C)
 
 
-async def test_a_node_without_slots_is_refused() -> None:
+async def test_a_node_without_slots_is_rejected() -> None:
     kernel = FakeKernel()
 
     with pytest.raises(RejectedError, match="node 'x' owns no slots"):
@@ -123,7 +123,7 @@ async def test_a_node_without_slots_is_refused() -> None:
     assert kernel.submitted == []
 
 
-async def test_a_refusal_of_the_ring_is_raised() -> None:
+async def test_a_rejection_by_the_ring_is_raised() -> None:
     kernel = FakeKernel()
     kernel.answer = CommandRejected("ConflictError", "version", "look again")
 

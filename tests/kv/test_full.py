@@ -1,4 +1,4 @@
-"""Every way to write to a full in-memory bucket names the cause, and earlier writes stay."""
+"""Every kind of write to a full in-memory bucket reports the cause, and earlier writes survive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replacing nodes loses no keys, and a handover that can't finish says so."""
+"""Replacing nodes loses no keys, and a handover that can't finish is reported."""
 
 from __future__ import annotations
 

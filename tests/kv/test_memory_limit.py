@@ -1,4 +1,4 @@
-"""The memory and the speed of the store in real processes."""
+"""Memory use and speed of the KV store in real processes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ trio.run(main)
 
 
 @pytest.mark.proc
-def test_a_flood_of_cached_values_stays_within_the_memory() -> None:
+def test_a_flood_of_cached_values_stays_within_the_memory_limit() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", FLOOD], capture_output=True, text=True, check=False, timeout=120
     )
@@ -63,7 +63,7 @@ def test_a_flood_of_cached_values_stays_within_the_memory() -> None:
 
 
 @pytest.mark.bench
-async def test_operations_of_the_store_are_fast() -> None:
+async def test_store_operations_are_fast() -> None:
     async def median(work: Callable[[], Awaitable[object]]) -> float:
         times = []
         for _ in range(200):
@@ -100,7 +100,7 @@ async def test_operations_of_the_store_are_fast() -> None:
         f"local hit {hit * 1e6:.0f} us of 100 us; put at a quorum {remote * 1e3:.2f} ms of 5 ms; "
         f"{rate:.0f} puts/s of 3000/s"
     )
-    # Only a gross slowdown fails, because other programs may run beside the test.
+    # Catch only gross slowdowns, because other processes may be competing for the CPU.
     assert hit < 0.01
     assert remote < 0.5
     assert rate > 30

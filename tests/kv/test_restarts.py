@@ -18,7 +18,7 @@ KEYS = [f"key {number}" for number in range(200)]
 
 @pytest.mark.seeds(2)
 def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> None:
-    """Without a disk the node comes back under a new id while its old id still owns slots."""
+    """Without a disk the node comes back under a new ID while its old ID still owns slots."""
 
     async def scenario(cluster: Cluster) -> None:
         for machine in cluster.machines:
@@ -49,7 +49,7 @@ def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> No
 
 
 def test_store_continues_after_two_nodes_restart_without_their_disks() -> None:
-    """Their old ids never return, so the keys that both owned must not wait for them."""
+    """Their old IDs never return, so the keys that both owned must not wait for them."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -68,8 +68,8 @@ def test_store_continues_after_two_nodes_restart_without_their_disks() -> None:
     run_cluster(scenario)
 
 
-def test_a_restarted_node_is_not_ready_before_it_has_its_copies() -> None:
-    """Until then, the other node has the only copy of every key."""
+def test_a_restarted_node_is_not_ready_before_it_has_its_replicas() -> None:
+    """Until then, the other node has the only replica of every key."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -1,4 +1,4 @@
-"""Many clients update one key on simulated clusters. No client starves, and no update is lost."""
+"""Contended updates of one key on simulated clusters: no starvation and no lost updates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def ready(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("callers", [[0], [0, 1, 2]], ids=["one node", "all nodes"])
 def test_a_burst_delays_other_updates_of_the_key_only_briefly(callers: list[int]) -> None:
-    """30 updates per second, and once a burst of 150. None fails or is lost."""
+    """A steady 30 updates per second plus one burst of 150. None fails or is lost."""
     latencies: list[tuple[float, float]] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -50,8 +50,8 @@ def test_a_burst_delays_other_updates_of_the_key_only_briefly(callers: list[int]
 
 
 @pytest.mark.parametrize("caller", range(4))
-def test_updates_do_not_extend_the_lifetime_of_a_value(caller: int) -> None:
-    """A counter of a rate limit must expire however often it is incremented."""
+def test_updates_do_not_extend_the_ttl_of_a_value(caller: int) -> None:
+    """A rate-limit counter must expire no matter how often it is incremented."""
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -67,11 +67,11 @@ def test_updates_do_not_extend_the_lifetime_of_a_value(caller: int) -> None:
 
 
 Ids = tuple[int, ...]
-"""The numbers of the updates that took effect, in order."""
+"""The IDs of the updates that took effect, in order."""
 
 
 class Update:
-    """One update, which appends its number, and its result."""
+    """An update that appends its ID, and its result."""
 
     def __init__(self, number: int, started: float) -> None:
         self.number = number

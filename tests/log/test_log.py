@@ -1,4 +1,4 @@
-"""`microos.log`: fields, formats, and the outputs."""
+"""`microos.log`: fields, formats and outputs."""
 
 from __future__ import annotations
 
@@ -87,7 +87,9 @@ GOLDEN: list[tuple[object, object]] = [
 
 
 @pytest.mark.parametrize("level", ["debug", "info", "warning", "error"])
-def test_each_level_and_type_gives_its_line(level: str, records: list[logging.LogRecord]) -> None:
+def test_each_level_and_type_produces_the_expected_line(
+    level: str, records: list[logging.LogRecord]
+) -> None:
     fields = {f"field_{number}": value for number, (value, _) in enumerate(GOLDEN)}
     getattr(log.get("shop"), level)("order placed", **fields)
     (record,) = records
@@ -105,13 +107,13 @@ def test_each_level_and_type_gives_its_line(level: str, records: list[logging.Lo
         "process.pid": 7,
         "log.logger": "shop",
         "log.origin.file.name": "test_log.py",
-        "log.origin.function": "test_each_level_and_type_gives_its_line",
+        "log.origin.function": "test_each_level_and_type_produces_the_expected_line",
         **{f"labels.field_{number}": value for number, (_, value) in enumerate(GOLDEN)},
     }
 
 
 @given(st.text(), st.dictionaries(st.text(), st.recursive(st.text() | st.floats(), st.lists)))
-def test_any_field_gives_one_line_of_json_and_of_text(text: str, fields: dict[str, Any]) -> None:
+def test_any_field_produces_one_line_of_json_and_of_text(text: str, fields: dict[str, Any]) -> None:
     record = logging.LogRecord(
         "shop", 20, "", 0, log._logger.StructuredMessage(text, fields), (), None
     )
@@ -123,7 +125,7 @@ def test_any_field_gives_one_line_of_json_and_of_text(text: str, fields: dict[st
     )
 
 
-def test_fields_of_a_call_replace_those_of_logger_and_context(
+def test_call_fields_override_logger_and_context_fields(
     records: list[logging.LogRecord], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("WARNING", logger="shop")
@@ -157,7 +159,9 @@ async def test_tasks_inherit_the_context(records: list[logging.LogRecord]) -> No
     assert found == [f"working request=r-1 task={number}" for number in range(3)]
 
 
-def test_fields_end_with_their_block_in_copied_contexts(records: list[logging.LogRecord]) -> None:
+def test_fields_are_scoped_to_their_block_in_copied_contexts(
+    records: list[logging.LogRecord],
+) -> None:
     with log.context(shop="berlin"):
         with log.context(user="ann"):
             inherited = contextvars.copy_context()
@@ -166,7 +170,7 @@ def test_fields_end_with_their_block_in_copied_contexts(records: list[logging.Lo
     assert [str(record.msg) for record in records] == ["next request shop=berlin"]
 
 
-def test_people_see_tracebacks_and_colors(records: list[logging.LogRecord]) -> None:
+def test_human_readable_output_has_tracebacks_and_colors(records: list[logging.LogRecord]) -> None:
     try:
         raise ValueError("no stock")
     except ValueError:
@@ -270,7 +274,7 @@ def test_a_handler_that_a_library_has_closed_still_writes_in_the_background(
         assert writers == ["microos-log"] * count
 
 
-def test_the_line_of_fatal_is_written_after_dict_config(tmp_path: Path) -> None:
+def test_the_fatal_line_is_written_after_dict_config(tmp_path: Path) -> None:
     file = tmp_path / "shop.json"
     code = f"""
 import logging.config
@@ -283,7 +287,7 @@ log.get("shop").fatal("out of stock", exit_code=3)
     assert json.loads(file.read_text())["message"] == "out of stock"
 
 
-def test_a_file_that_is_too_old_is_replaced(restored: None, tmp_path: Path) -> None:
+def test_a_file_that_is_too_old_is_rotated(restored: None, tmp_path: Path) -> None:
     file = tmp_path / "shop.json"
     log.setup(console=False, file=file, age_max=0.0)
     for number in range(3):
@@ -327,7 +331,7 @@ def test_a_hanging_output_does_not_delay_the_caller_and_drops_are_counted(
     assert text.endswith("at the end of the process\n")
 
 
-def test_a_place_that_writes_very_many_lines_is_limited(
+def test_a_noisy_call_site_is_rate_limited(
     records: list[logging.LogRecord], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
@@ -335,7 +339,7 @@ def test_a_place_that_writes_very_many_lines_is_limited(
     logger = log.get("shop")
 
     def write(count: int) -> list[str]:
-        """Return the lines that one place writes at once, and empty the list."""
+        """Return the lines that one call site writes in a burst, and clear the list."""
         for _ in range(count):
             logger.error("no stock")
         texts = [str(record.msg) for record in records]
@@ -393,7 +397,7 @@ trio.run(main)
 @pytest.mark.proc
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["main", "task", "thread"])
-def test_fatal_writes_all_outputs_and_ends_the_process(way: str, tmp_path: Path) -> None:
+def test_fatal_flushes_all_outputs_and_exits_the_process(way: str, tmp_path: Path) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", FATAL, tmp_path, way], capture_output=True, text=True, timeout=60.0
     )
@@ -409,8 +413,8 @@ def test_fatal_writes_all_outputs_and_ends_the_process(way: str, tmp_path: Path)
 
 
 @pytest.mark.proc
-def test_the_end_of_a_process_writes_everything_but_does_not_wait_for_ever(tmp_path: Path) -> None:
-    """A reader of the log and a collector of metrics never answer."""
+def test_process_exit_flushes_everything_but_does_not_wait_forever(tmp_path: Path) -> None:
+    """Neither the log reader nor the metrics collector ever responds."""
     code = f"""
 import os, socket
 from microos import log, metrics
@@ -443,12 +447,12 @@ for number in range(5000): log.get("shop").info("order placed", number=number)
     assert len((tmp_path / "shop.json").read_text().splitlines()) == 200
 
 
-def test_lines_with_many_fields_are_cut(records: list[logging.LogRecord]) -> None:
+def test_lines_with_many_fields_are_truncated(records: list[logging.LogRecord]) -> None:
     log.get("shop").info("order placed", **{f"field_{number}": number for number in range(9000)})
     assert len(EcsFormatter({}).format(records[0])) <= limits.LOG_LINE_MAX
 
 
-def test_long_lines_are_cut(records: list[logging.LogRecord]) -> None:
+def test_long_lines_are_truncated(records: list[logging.LogRecord]) -> None:
     log.get("shop").info("order placed", note="x" * 10**6, order="o-1")
     line = EcsFormatter({}).format(records[0])
     assert len(line) <= limits.LOG_LINE_MAX
@@ -456,7 +460,7 @@ def test_long_lines_are_cut(records: list[logging.LogRecord]) -> None:
 
 
 def test_each_process_has_a_file_and_loses_no_line(tmp_path: Path) -> None:
-    """Threads log all the time while the processes are forked."""
+    """Threads log continuously while the processes are forked."""
     code = f"""
 import multiprocessing, os, threading
 from microos import log
@@ -515,7 +519,7 @@ assert orders.labels().value == took.labels().read().count > 20_000
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60.0)
 
 
-def test_a_deleted_folder_costs_lines_but_writes_into_no_other_file(
+def test_a_deleted_directory_loses_lines_but_never_writes_to_another_file(
     restored: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
@@ -526,7 +530,7 @@ def test_a_deleted_folder_costs_lines_but_writes_into_no_other_file(
     log.get("shop").info("lost")
     while output._handler is not None and output._handler.outputs[0].sender.dropped == 0:
         pass
-    with (tmp_path / "other").open("wb"):  # It may get the descriptor.
+    with (tmp_path / "other").open("wb"):  # This file may reuse the descriptor.
         log.get("shop").info("lost as well")
         while output._handler is not None and output._handler.outputs[0].sender.dropped == 1:
             pass
@@ -541,7 +545,7 @@ def test_a_deleted_folder_costs_lines_but_writes_into_no_other_file(
     ]
 
 
-def test_the_file_of_a_node_is_opened_as_soon_as_it_can_be(
+def test_the_log_file_of_a_node_is_opened_as_soon_as_possible(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "logs" / "node.json"
@@ -560,7 +564,7 @@ def test_the_file_of_a_node_is_opened_as_soon_as_it_can_be(
     assert messages == ["log lines were dropped", "node.left"]
 
 
-def test_a_read_only_folder_and_a_pipe_lose_no_line(tmp_path: Path) -> None:
+def test_a_read_only_directory_and_a_pipe_lose_no_line(tmp_path: Path) -> None:
     code = f"""
 import os
 from microos import log
@@ -578,7 +582,7 @@ for number in range(30): log.get("shop").info("order placed", number=number)
     assert len((tmp_path / "shop.json").read_text().splitlines()) == 30
 
 
-def test_a_file_that_was_moved_away_is_written_anew(
+def test_a_file_that_was_moved_away_is_recreated(
     restored: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
@@ -597,12 +601,14 @@ def test_a_file_that_was_moved_away_is_written_anew(
         (lambda: log.setup(rate_max=0), "positive rate_max, or math.inf for no limit, got 0"),
     ],
 )
-def test_wrong_settings_are_named(use: Callable[[], None], message: str) -> None:
+def test_invalid_settings_are_reported(use: Callable[[], None], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         use()
 
 
-def test_a_value_that_changes_later_is_written_as_it_was(restored: None, tmp_path: Path) -> None:
+def test_a_value_is_logged_as_it_was_at_the_time_of_the_call(
+    restored: None, tmp_path: Path
+) -> None:
     file, items = tmp_path / "shop.json", ["a"]
     log.setup(console=False, file=file)
     log.get("shop").info("order placed", items=items)
@@ -652,7 +658,7 @@ def test_setup_takes_over_the_logs_of_the_web_server(
     assert capfd.readouterr().err.count("uvicorn.error: the application failed") == 1
 
 
-def test_a_line_that_does_not_fit_on_the_disk_leaves_no_part(tmp_path: Path) -> None:
+def test_a_line_that_does_not_fit_on_the_disk_leaves_no_partial_output(tmp_path: Path) -> None:
     file = tmp_path / "shop.json"
     code = f"""
 import resource, signal
@@ -678,7 +684,7 @@ log.get("shop").info("last")
 
 @pytest.mark.proc
 @pytest.mark.parametrize("console", [True, False])
-def test_the_exception_that_ends_a_program_is_logged(tmp_path: Path, console: bool) -> None:
+def test_an_uncaught_exception_is_logged(tmp_path: Path, console: bool) -> None:
     file = tmp_path / "shop.json"
     code = (
         f"from microos import log; log.setup(file={str(file)!r}, console={console}); {{}}['book']"

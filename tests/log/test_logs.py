@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 shop = microos.Service("shop")
 
 
-def test_all_nodes_are_asked_and_lines_are_sorted(tmp_path: Path) -> None:
+def test_all_nodes_are_queried_and_lines_are_sorted(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         nodes.form(3)
         settings = microos.Settings.local(cluster=nodes.cluster, name="shop-1")
@@ -37,7 +37,7 @@ def test_all_nodes_are_asked_and_lines_are_sorted(tmp_path: Path) -> None:
             items.append("pen")
             try:
                 log.get("orders").info("order of %s", "ann")
-                # A thread stores the lines, in order.
+                # A background thread stores the lines in order.
                 eventually(lambda: read(text="order of ann").lines, "both lines are stored")
                 found = read(level="info", limit=1000)
                 assert found.missing == ()
@@ -61,7 +61,7 @@ def test_all_nodes_are_asked_and_lines_are_sorted(tmp_path: Path) -> None:
                     read(service="shpo")
                 with pytest.raises(ValueError, match="unknown level 'verbose'"):
                     read(level="verbose")
-                # A node that took no part in it gives the same answer.
+                # A node that wasn't involved returns the same result.
                 answer = nodes.all[0].ask("logs", text="order of ann")
                 assert [line["node"] for line in answer["lines"]] == [node.name]
             finally:
@@ -139,7 +139,7 @@ def test_the_logs_command_prints_the_formats_of_the_daemon(
     assert json.loads(printed) == {**opened, "service.node.name": "a", "@timestamp": ANY}
 
 
-def test_a_level_is_set_in_all_processes_and_ends(
+def test_a_log_level_applies_to_all_processes_and_expires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     orders = logging.getLogger("shop.orders")
@@ -158,7 +158,7 @@ def test_a_level_is_set_in_all_processes_and_ends(
             eventually(lambda: logging.getLogger("shop").level == logging.NOTSET, "it is removed")
             with pytest.raises(ValueError, match="unknown level 'loud'"):
                 node.logs.set_level("shop", "loud")
-            # Another program may have written anything.
+            # Another application may have written an invalid value.
             node.config.set("log-levels", {"shop": 7}, namespace="microos")
             node.logs.read()
             node.config.set("log-levels", {"shop": {"level": "info"}}, namespace="microos")
@@ -178,7 +178,7 @@ def test_lines_are_bounded_and_plain() -> None:
 
     numbers = [line.fields["number"] for line in found]
     assert numbers == [*range(numbers[0], 2000)]
-    assert 200 < len(numbers) < 300  # As many as fit into an answer.
+    assert 200 < len(numbers) < 300  # As many as fit in one response.
     assert len(found[0].text) == 2000
     assert json.dumps(found[0].fields) == json.dumps(
         {"number": numbers[0], "big": str(2**80), "none": None}

@@ -1,4 +1,4 @@
-"""The same tests for standard error and for files."""
+"""Conformance tests for the standard error and file outputs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def file(path: Path) -> RotatingLogFile:
 
 @contextmanager
 def full_disk(path: Path) -> Iterator[None]:
-    """Let no file of this process become longer than the one at `path` is."""
+    """Limit every file of this process to the current size of `path`."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size, before[1]))
     try:
@@ -39,7 +39,7 @@ def full_disk(path: Path) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("open_output", [console, file])
-def test_every_output_has_all_lines_or_says_how_many_it_lacks(
+def test_every_output_has_all_lines_or_reports_how_many_were_dropped(
     open_output: Callable[[Path], StandardStream | RotatingLogFile], tmp_path: Path
 ) -> None:
     path = tmp_path / "log"

@@ -1,4 +1,4 @@
-"""All ways to export metrics give the same totals."""
+"""All metrics exporters report the same totals."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def of_statsd(registry: Registry, fill: Callable[[], None], collector: Collector
     ],
     ids=["prometheus", "openmetrics", "otlp", "statsd"],
 )
-def test_every_exporter_gives_the_totals(
+def test_every_exporter_reports_the_totals(
     export: Callable[[Registry, Callable[[], None], Collector], Totals], collector: Collector
 ) -> None:
     registry = Registry()

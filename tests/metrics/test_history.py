@@ -1,4 +1,4 @@
-"""`node.history`: what a node remembers, and the sums over all nodes."""
+"""`node.history`: per-node history and cluster-wide aggregates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 
 class Clock:
-    """A clock that moves when the test says so."""
+    """A manually controlled clock."""
 
     def __init__(self) -> None:
         self.time = 1_000_000.0
@@ -87,11 +87,11 @@ def test_each_span_counts_exactly_the_calls_of_its_points(seed: int) -> None:
             calls.append(node.clock.time)
             node.call("shop.price")
         node.clock.time += step / 2
-        # A node samples at the same times as all others. One request may come between them.
+        # All nodes sample at the same instants, but a request may land in between.
         if step == 10.0 or random.random() < 0.5:
             node.history._sample()
 
-    # Then it runs without a pause, so that the boundaries of points are known.
+    # Run without gaps from here on, so that the point boundaries are known.
     node.clock.time += 10.0 - node.clock.time % 10.0
     for period, length in zip(PERIODS, LENGTHS, strict=True):
         last = (node.clock.time - 10.0) // length
@@ -104,7 +104,7 @@ def test_each_span_counts_exactly_the_calls_of_its_points(seed: int) -> None:
     assert node.traffic(86400).of("rpc").total.count > node.traffic(300).of("rpc").total.count > 0
 
 
-def test_rates_errors_and_quantiles_are_those_of_the_calls() -> None:
+def test_rates_errors_and_quantiles_match_the_calls() -> None:
     node = Recorded()
     for _ in range(30):
         for number in range(100):
@@ -125,7 +125,7 @@ def test_rates_errors_and_quantiles_are_those_of_the_calls() -> None:
     assert live.rate == pytest.approx(1000 / 11 / 10, rel=0.01)
 
 
-def test_a_clock_that_is_set_back_only_costs_old_points() -> None:
+def test_setting_the_clock_back_loses_only_old_points() -> None:
     node = Recorded()
     for _ in range(100):
         node.call("shop.price")
@@ -167,7 +167,7 @@ def test_memory_is_bounded() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_every_node_answers_for_all_and_names_those_without_an_answer() -> None:
+def test_every_node_aggregates_the_cluster_and_lists_unresponsive_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await work.wait_until_known(cluster)

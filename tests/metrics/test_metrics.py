@@ -21,7 +21,7 @@ BUY = microos.remote("shop.buy", returns=int)
 PRICE = microos.remote("shop.price", returns=int)
 
 
-def test_every_node_gives_the_exact_sum_and_quantiles_of_all_nodes() -> None:
+def test_every_node_returns_the_exact_sum_and_quantiles_of_all_nodes() -> None:
     random = Random(7)
     pooled: list[float] = []
 
@@ -56,7 +56,7 @@ def test_every_node_gives_the_exact_sum_and_quantiles_of_all_nodes() -> None:
     run_cluster(scenario, 5, seed=50)
 
 
-def test_nodes_without_an_answer_are_named() -> None:
+def test_unresponsive_nodes_are_listed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         names = [node.name for node in cluster.nodes]
@@ -73,8 +73,8 @@ def test_nodes_without_an_answer_are_named() -> None:
     run_cluster(scenario, 5, seed=51)
 
 
-def test_restarts_never_lower_a_counter_of_the_cluster() -> None:
-    """Every node restarts once, by a crash or cleanly, also those that were asked."""
+def test_restarts_never_decrease_a_cluster_wide_counter() -> None:
+    """Every node restarts once, cleanly or by crashing, including the ones that were queried."""
     placed = 0.0
 
     def place(node: Node) -> None:
@@ -92,7 +92,8 @@ def test_restarts_never_lower_a_counter_of_the_cluster() -> None:
         for number in range(4):
             if number % 2:
                 place(cluster[number])
-                await cluster.stop(number)  # It hands over what it has counted since.
+                # A clean stop hands over the counts accumulated since then.
+                await cluster.stop(number)
             else:
                 cluster.crash(number)
             for asked in (n for n in range(4) if n != number):
@@ -106,7 +107,7 @@ def test_restarts_never_lower_a_counter_of_the_cluster() -> None:
     run_cluster(scenario, 4, seed=53)
 
 
-def test_a_reset_lowers_a_counter_of_the_cluster() -> None:
+def test_a_reset_decreases_a_cluster_wide_counter() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         orders = Counter("orders", "Orders.", registry=cluster[0]._kernel.telemetry.metrics)
@@ -119,7 +120,7 @@ def test_a_reset_lowers_a_counter_of_the_cluster() -> None:
     run_cluster(scenario, 2, seed=54)
 
 
-def test_every_node_gives_the_calls_of_all_nodes_to_a_service() -> None:
+def test_every_node_returns_the_calls_of_all_nodes_to_a_service() -> None:
     random = Random(15)
     seen: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
 

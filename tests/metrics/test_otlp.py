@@ -1,4 +1,4 @@
-"""Metrics for OpenTelemetry, decoded with its official protocol package."""
+"""OTLP metrics, decoded with the official OpenTelemetry protocol package."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from microos.testing import eventually
 
 
 class Collector(HTTPServer):
-    """Keeps the requests that it gets."""
+    """Records the requests that it receives."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Receiver)
@@ -97,7 +97,7 @@ def test_the_official_protocol_reads_all_values(
         assert bound * 0.999999 < value <= bound * base * 1.000001
 
 
-def test_totals_have_a_new_start_after_a_reset(collector: Collector) -> None:
+def test_totals_have_a_new_start_time_after_a_reset(collector: Collector) -> None:
     registry = Registry()
     orders = Counter("orders", "Orders placed.", registry=registry)
 
@@ -114,7 +114,7 @@ def test_totals_have_a_new_start_after_a_reset(collector: Collector) -> None:
     assert before.start_time_unix_nano < before.time_unix_nano <= after.start_time_unix_nano
 
 
-def test_a_missing_package_is_named() -> None:
+def test_a_missing_package_is_reported() -> None:
     code = "import sys; sys.modules['opentelemetry.sdk'] = None; import microos.metrics._otlp"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert "the `otel` extra; run pip install 'opentelemetry-sdk" in ended.stderr

@@ -1,4 +1,4 @@
-"""The text formats, read by the parsers of Prometheus."""
+"""The text exposition formats, checked with the Prometheus parsers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def registry() -> Registry:
 
 
 @pytest.mark.parametrize(("kind", "read"), [(PLAIN, read_plain), (OPENMETRICS, read_openmetrics)])
-def test_the_parser_of_prometheus_reads_all_values(
+def test_the_prometheus_parser_reads_all_values(
     registry: Registry, kind: str, read: Callable[[str], Iterable[Any]]
 ) -> None:
     found = {family.name: family for family in read(render_metrics(registry.collect(), kind))}
@@ -58,7 +58,7 @@ def test_the_parser_of_prometheus_reads_all_values(
 
 
 @pytest.mark.srv
-def test_promtool_finds_no_fault(registry: Registry) -> None:
+def test_promtool_finds_no_problems(registry: Registry) -> None:
     program("promtool")
     Gauge("unused", "Has no series.", ["room"], registry=registry).labels("kitchen").set(1)
 
@@ -73,7 +73,7 @@ def test_promtool_finds_no_fault(registry: Registry) -> None:
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
-def test_the_format_follows_the_request() -> None:
+def test_the_format_follows_content_negotiation() -> None:
     assert accepted_type("application/openmetrics-text;version=1.0.0,text/plain;q=0.5") == (
         OPENMETRICS
     )

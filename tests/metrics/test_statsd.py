@@ -1,4 +1,4 @@
-"""The statsd dialects, and the transfer to a daemon."""
+"""The statsd dialects, and delivery to a daemon."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_each_dialect_writes_its_own_lines(
     assert sorted(StatsdEncoder(dialect, "shop").lines(registry.collect())) == sorted(lines)
 
 
-def test_only_differences_are_sent_and_a_reset_begins_anew(registry: Registry) -> None:
+def test_only_deltas_are_sent_and_a_reset_starts_over(registry: Registry) -> None:
     orders = Counter("orders", "Orders placed.", registry=registry)
     took = Histogram("took", "Duration.", registry=registry)
     encoder = StatsdEncoder("statsd", "")
@@ -86,7 +86,7 @@ def test_only_differences_are_sent_and_a_reset_begins_anew(registry: Registry) -
     orders.inc(5)
     took.observe(1.0)
     assert lines() == ["orders:5|c", "took:0.9576|ms"]
-    orders.inc(2)  # The first lines were lost, so they are part of the next ones.
+    orders.inc(2)  # The first lines were lost, so their deltas are included in the next ones.
     assert lines() == ["orders:7|c", "took:0.9576|ms"]
     encoder.mark_sent()
     assert lines() == []
@@ -162,7 +162,7 @@ def test_every_daemon_ends_with_all_totals(registry: Registry, daemons: list[Dae
     assert first.read() == second.read() == wanted
 
 
-def test_a_daemon_that_is_away_gets_everything_later(
+def test_an_unavailable_daemon_gets_everything_later(
     registry: Registry, caplog: pytest.LogCaptureFixture
 ) -> None:
     daemon = Daemon()
@@ -180,14 +180,14 @@ def test_a_daemon_that_is_away_gets_everything_later(
     assert len(caplog.records) == 1
 
 
-def test_nothing_is_sent_twice_by_further_blocks_or_by_children(
+def test_nothing_is_sent_twice_by_later_blocks_or_child_processes(
     registry: Registry, daemons: list[Daemon]
 ) -> None:
     orders = Counter("orders", "Orders placed.", ["path"], registry=registry)
     orders.labels("/a b").inc(5)
     for _ in range(3):
         with StatsdExporter(f"127.0.0.1:{daemons[0].port}", registry=registry) as running:
-            orders.labels("/a_b").inc(10)  # It gets the same name as the other series.
+            orders.labels("/a_b").inc(10)  # This series maps to the same name as the other one.
             if os.fork() == 0:
                 orders.labels("/a b").inc(100)
                 running.__exit__(None, None, None)
@@ -197,7 +197,7 @@ def test_nothing_is_sent_twice_by_further_blocks_or_by_children(
     assert daemons[0].read() == {"orders._a_b": 5 + 3 * 110}
 
 
-def test_names_that_cannot_be_resolved_stop_nothing(
+def test_unresolvable_names_are_not_fatal(
     registry: Registry, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object, **__: object) -> Any:
@@ -209,7 +209,7 @@ def test_names_that_cannot_be_resolved_stop_nothing(
     assert "cannot send metrics to statsd.invalid:8125: Name or service not known" in caplog.text
 
 
-def test_an_unknown_dialect_is_named() -> None:
+def test_an_unknown_dialect_is_reported() -> None:
     with pytest.raises(ValueError, match="unknown dialect 'graphite'; use one of statsd, dog"):
         StatsdExporter("127.0.0.1:8125", dialect="graphite")  # type: ignore[arg-type]
 
@@ -219,7 +219,7 @@ def test_a_real_statsd_ends_with_the_same_totals(registry: Registry, tmp_path: P
     program("statsd")
     port, own = free_port(), free_port()
     settings = {"port": port, "mgmt_port": own, "address": "127.0.0.1", "mgmt_address": "127.0.0.1"}
-    # The daemon clears its counters at each flush, so there is none during the test.
+    # The daemon clears its counters on every flush, so avoid flushing during the test.
     settings |= {"backends": [], "flushInterval": 600_000}
     (tmp_path / "settings.js").write_text(json.dumps(settings))
     # statsd 0.9 calls `util.log`, which Node.js 23 has removed.

@@ -24,13 +24,13 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 class Shop(Work):
-    """The test service with a check and a subscription. `faults` has the failing machines."""
+    """The test service, with a health check and a subscription. `faults` lists failing machines."""
 
     def __init__(self, *machines: int) -> None:
         super().__init__(*machines)
         self.faults: dict[int, str] = {}
         self.last: dict[int, str] = {}
-        """What the last run of the check has found, by machine."""
+        """The latest health check result of each machine."""
         self.received: list[int] = []
 
     def __call__(self, machine: int) -> tuple[Service, ...]:
@@ -57,7 +57,9 @@ class Shop(Work):
         await cluster.wait_until(lambda: self.last == wanted, 1.2, "all checks have run")
 
     async def wait_until_health_is_known(self, cluster: Cluster) -> None:
-        """Wait until all nodes know which machines fail, for one gossip round and a second."""
+        """Wait up to one gossip round plus a second for all nodes to learn which machines are
+        failing.
+        """
         wanted = {f"n{m}": "critical" if m in self.faults else "passing" for m in self.machines}
         await cluster.wait_until(
             lambda: all(health(node) == wanted for node in cluster.nodes),
@@ -67,7 +69,7 @@ class Shop(Work):
 
 
 def health(node: Node, service: str = "work") -> dict[str, str]:
-    """Return the health of the instances of a service, by node, as a node sees it."""
+    """Return the health of a service's instances by node, as seen by one node."""
     return {each.name: each.health for each in node.discovery.instances(service)}
 
 
@@ -77,7 +79,7 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
     calls, stop = Calls(), trio.Event()
 
     async def serve_all(cluster: Cluster, machines: set[int]) -> None:
-        """Wait until these machines have answered calls, and no other one answers."""
+        """Wait until exactly these machines are serving calls."""
         await cluster.sleep(0.05)  # Some calls are in flight.
         began = cluster.now
         await cluster.wait_until(
@@ -93,7 +95,7 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(make)
             for number in range(6):
-                # In every second round, the calls fail as well. Each has three attempts.
+                # In every other round the calls fail too. Each call has three attempts.
                 do_calls_fail = number % 2 == 1
                 failing = random.sample(shop.machines, random.randint(1, 2 if do_calls_fail else 3))
                 shop.declining = dict.fromkeys(failing if do_calls_fail else (), fail_unavailable)
@@ -123,7 +125,7 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
     assert len(calls.took) > 1000
 
 
-def test_a_hung_check_delays_no_other_and_never_runs_twice_at_once() -> None:
+def test_a_hung_check_delays_no_other_and_never_overlaps_itself() -> None:
     starts: dict[str, list[float]] = {"hangs": [], "quick": []}
 
     def services(machine: int) -> Sequence[Service]:
@@ -132,7 +134,7 @@ def test_a_hung_check_delays_no_other_and_never_runs_twice_at_once() -> None:
         @shop.check(every=2.0, timeout=0.5)
         async def hangs() -> None:
             starts["hangs"].append(trio.current_time())
-            with trio.CancelScope(shield=True):  # It ignores its cancellation.
+            with trio.CancelScope(shield=True):  # The check ignores cancellation.
                 await trio.sleep(5.0)
 
         @shop.check(every=2.0)
@@ -162,7 +164,7 @@ def test_a_hung_check_delays_no_other_and_never_runs_twice_at_once() -> None:
     assert 2.1 < max(pauses("quick")) < 2.21
 
 
-def test_results_of_a_check_become_states_notes_and_log_events() -> None:
+def test_check_results_become_states_diagnostics_and_log_events() -> None:
     outcomes: list[object] = [None, OSError("down"), OSError(), "slow", OSError("down"), None, True]
     found: dict[str, list[tuple[str, str]]] = {"patient": [], "shared": []}
 
@@ -296,7 +298,7 @@ def test_all_nodes_see_how_a_node_starts_and_stops_or_dies() -> None:
     run_cluster(scenario, 5, seed=4, services=shop, first=4)
 
 
-def test_every_node_gives_the_same_answers() -> None:
+def test_every_node_reports_the_same_health() -> None:
     shop, others = Shop(1, 2, 3), with_checks(2)
 
     async def scenario(cluster: Cluster) -> None:
@@ -333,7 +335,7 @@ def test_every_node_gives_the_same_answers() -> None:
 
 
 def with_checks(count: int) -> Callable[[int], Sequence[Service]]:
-    """Return the function that makes a service `shop` with so many checks."""
+    """Return a factory for a `shop` service with the given number of checks."""
 
     def services(machine: int) -> Sequence[Service]:
         shop = Service("shop")
@@ -350,7 +352,7 @@ def with_checks(count: int) -> Callable[[int], Sequence[Service]]:
 
 
 @pytest.mark.system
-def test_healthy_nodes_send_next_to_nothing_about_their_health() -> None:
+def test_healthy_nodes_send_almost_no_health_traffic() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready(60.0)
         await cluster.sleep(5.0)
@@ -382,8 +384,8 @@ def test_an_announcement_fits_into_gossip_even_if_all_services_fail() -> None:
     run_cluster(scenario, 1, seed=7)
 
 
-def test_late_calls_are_not_sent_to_critical_instances() -> None:
-    """Otherwise these would answer all calls as soon as the only healthy instance is slow."""
+def test_hedged_calls_are_not_sent_to_critical_instances() -> None:
+    """Otherwise they would serve every call as soon as the only healthy instance slows down."""
     shop = Shop(1, 2, 3)
 
     async def is_slow(number: int) -> None:

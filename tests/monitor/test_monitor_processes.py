@@ -41,7 +41,9 @@ def test_calls_avoid_an_instance_while_a_check_fails() -> None:
         async with testing.nodes(3, shop) as nodes, asyncio.timeout(3 * TIMEOUT):
 
             async def callees(critical: set[str]) -> set[str]:
-                """Wait until these instances are critical; return those that answer calls."""
+                """Wait until these instances are critical, and return the instances that serve
+                calls.
+                """
                 async with nodes[0].discovery.watch("shop") as changes:
                     async for found in changes:
                         if {each.name for each in found if each.health == "critical"} == critical:
@@ -86,13 +88,13 @@ def test_a_client_sees_how_nodes_stop_and_die(tmp_path: Path) -> None:
             c.kill()
             eventually(lambda: has("c", "dead"), "c is dead")
 
-    # A slow observer may miss a state, but never sees another order.
+    # A slow observer may miss a state, but never sees states out of order.
     states = iter(["starting", "ready", "draining", "left"])
     assert all(state in states for state in seen["b"])
     assert not {*seen["c"]} & {"draining", "left"}
 
 
-def test_statistics_show_the_use_of_the_process_and_its_handlers() -> None:
+def test_statistics_show_the_resource_usage_of_the_process_and_its_handlers() -> None:
     shop, stop = microos.Service("shop"), threading.Event()
 
     @shop.rpc
@@ -109,7 +111,7 @@ def test_statistics_show_the_use_of_the_process_and_its_handlers() -> None:
         busy_until = time.process_time() + 0.3
         while time.process_time() < busy_until:
             pass
-        kept = mmap(-1, 64 * MIB)  # Unlike `bytes`, it never uses memory that was free before.
+        kept = mmap(-1, 64 * MIB)  # Unlike `bytes`, this never reuses previously freed memory.
         kept.write(bytes(len(kept)))
         for _ in range(20):
             node.call(price, "book")

@@ -1,4 +1,4 @@
-"""Nodes that consist only of `LinkManager`, on an in-memory network with virtual time."""
+"""Minimal nodes, each just a `LinkManager`, on an in-memory network with virtual time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LATENCY = 0.001
 
 
 class Node:
-    """One process: its links, and everything they reported."""
+    """A process with its links and everything that they have reported."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Node:
         self.on_control: Callable[[ByteStream], Awaitable[None]] | None = None
         self.errors: list[str] = []
         self.controls = 0
-        """Number of control connections."""
+        """The number of control connections."""
         self.scope = trio.CancelScope()
         self.links = LinkManager(
             self.hello,
@@ -113,12 +113,12 @@ class Node:
         return self.links.send(to.node, Channel.GOSSIP, body, urgent=urgent)
 
     def count(self, name: str) -> int:
-        """Return one counter of the links."""
+        """Return one of the link counters."""
         return self.links.counters[f"links.{name}"]
 
     @property
     def connections(self) -> int:
-        """Number of open connections of every kind."""
+        """The number of open connections of all kinds."""
         return len(self.links._open)
 
     @property
@@ -145,10 +145,10 @@ class Node:
 
 
 class Simulation:
-    """Nodes on hosts of the same name that can all reach each other.
+    """Fully connected nodes, each on a host of the same name.
 
     Args:
-        keys: The default keys of a node. Without keys, links are plain.
+        keys: The default keys for new nodes. Without keys, links are unencrypted.
     """
 
     def __init__(self, nursery: trio.Nursery, keys: Sequence[bytes] = ()) -> None:
@@ -191,7 +191,7 @@ class Simulation:
 
 
 async def until(condition: Callable[[], bool], *, timeout: float = 5.0) -> None:
-    """Wait until a condition holds; fail after `timeout` [s]."""
+    """Wait until a condition holds, failing after `timeout` seconds."""
     with trio.fail_after(timeout):
         while not condition():  # noqa: ASYNC110 - on virtual time polling is exact and free
             await trio.sleep(LATENCY)

@@ -1,4 +1,4 @@
-"""Rules of an in-memory network for unit tests."""
+"""Delivery rules for the in-memory network in unit tests."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ class PlainRules:
     """Deliver everything after `latency`, except between hosts in `cut`.
 
     Args:
-        clock: Required for a latency and for retries. Without it, all delivery is immediate.
-        latency: One-way delay [s].
+        clock: Required for latency and retransmission. Without it, delivery is immediate.
+        latency: The one-way delay in seconds.
     """
 
     def __init__(self, clock: Clock | None = None, *, latency: float = 0.0) -> None:
@@ -22,11 +22,11 @@ class PlainRules:
         self._clock = clock
         self._delay = round(latency * SECOND)
         self.cut: dict[tuple[str, str], bool] = {}
-        """Contains (sender, receiver) if the receiver gets nothing from the sender."""
+        """The (sender, receiver) pairs whose traffic is dropped."""
         self.segments: Counter[tuple[str, str]] = Counter()
-        """Delivered segments by (sender, receiver)."""
+        """The number of delivered segments by (sender, receiver)."""
         self.sizes: Counter[tuple[str, str]] = Counter()
-        """Their bytes."""
+        """The number of delivered bytes by (sender, receiver)."""
 
     def after(self, delay: int, fn: Callable[[], None]) -> None:
         if delay == 0 or self._clock is None:

@@ -1,4 +1,4 @@
-"""Floods of connections without a handshake, and of foreign data from many addresses."""
+"""Floods of connections that never handshake, and of foreign data from many addresses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def keys(request: pytest.FixtureRequest) -> Sequence[bytes]:
 
 
 @pytest.mark.parametrize("ip", ["10.0.0.9", "10.0.0.2"], ids=["same source", "other source"])
-async def test_silent_connections_do_not_keep_out_a_node(
+async def test_idle_connections_do_not_lock_out_a_node(
     sim: Simulation, autojump_clock: MockClock, nursery: trio.Nursery, ip: str
 ) -> None:
     node = await sim.node("a", 1)
@@ -39,7 +39,7 @@ async def test_silent_connections_do_not_keep_out_a_node(
     assert node.errors == []
 
 
-async def test_a_flood_does_not_end_the_handshakes_of_other_sources(
+async def test_a_flood_does_not_abort_the_handshakes_of_other_sources(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
@@ -66,7 +66,7 @@ async def test_foreign_data_from_many_addresses_is_reported_a_few_times(
         await trio.sleep(FOREIGN_INTERVAL)
 
 
-async def test_missing_descriptors_are_reported_once_and_do_not_last(
+async def test_descriptor_exhaustion_is_reported_once_and_is_temporary(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)

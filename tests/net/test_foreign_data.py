@@ -1,4 +1,4 @@
-"""Foreign data is counted, answered if that helps, and harmless."""
+"""Foreign data is counted, gets a response where that helps, and does no harm."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ async def test_a_process_with_the_same_id_gets_a_hello_and_no_link(
         wire.pack_frame(9, b"unknown"),
     ],
 )
-async def test_protocol_violation_ends_the_link(
+async def test_protocol_violation_closes_the_link(
     sim: Simulation, autojump_clock: MockClock, frame: bytes
 ) -> None:
     node = await sim.node("a", 1)
@@ -192,7 +192,7 @@ async def test_protocol_violation_ends_the_link(
     await assert_alive(sim, node)
 
 
-async def test_too_long_frame_ends_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
+async def test_oversized_frame_closes_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
     node = await sim.node("a", 1)
     length = wire.BODY_MAX[Channel.SNAPSHOT] + 1
     head = length.to_bytes(4) + bytes([Channel.SNAPSHOT]) + b"\x00" * 7
@@ -228,7 +228,7 @@ async def test_foreign_source_is_reported_once_a_minute(
     assert len(node.foreign) == 2
 
 
-async def test_answers_to_unread_probes_are_limited(
+async def test_responses_to_unread_probes_are_limited(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)

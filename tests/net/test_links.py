@@ -1,6 +1,6 @@
-"""Links on an in-memory network: connections, delivery and notes.
+"""Links on an in-memory network: connections, delivery and diagnostic events.
 
-Every test runs with and without TLS, and the results must be equal.
+Every test runs with and without TLS, and must behave the same either way.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def keys(request: pytest.FixtureRequest) -> Sequence[bytes]:
 
 
 async def _pair(sim: Simulation) -> tuple[Node, Node]:
-    """Return two nodes with a link, dialled by the first."""
+    """Return two nodes with a link, dialed by the first."""
     a, b = await sim.node("a", 1), await sim.node("b", 2)
     assert a.send(b, b"first")
     await until(lambda: b.bodies == [b"first"])
@@ -73,7 +73,7 @@ async def test_frames_arrive_in_order(sim: Simulation, autojump_clock: MockClock
 
 
 @pytest.mark.parametrize("early", [False, True], ids=["writer", "sender"])
-async def test_exception_while_writing_ends_only_the_link(
+async def test_exception_while_writing_closes_only_the_link(
     early: bool, sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = await _pair(sim)
@@ -94,10 +94,10 @@ async def test_exception_while_writing_ends_only_the_link(
 
     assert a.errors == ["RuntimeError: a bug of the stream"]
     assert a.losses == [LinkLost(b.node, b.boot, clean=False)]
-    a.errors.clear()  # The check of the world expects no errors.
+    a.errors.clear()  # The fixture's final check expects no errors.
 
 
-async def test_frame_does_not_wake_the_writer_of_a_free_link(
+async def test_frame_does_not_wake_the_writer_of_an_idle_link(
     sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = await _pair(sim)
@@ -111,21 +111,23 @@ async def test_frame_does_not_wake_the_writer_of_a_free_link(
         return len(data)
 
     monkeypatch.setattr(peer.link.stream, "send_nowait", send, raising=False)
-    monkeypatch.setattr(peer.link.stream, "can_send_nowait", True, raising=False)  # Also with TLS.
+    # Force the fast path, even with TLS.
+    monkeypatch.setattr(peer.link.stream, "can_send_nowait", True, raising=False)
     a.send(b, b"call")
 
     assert len(sent) == 1
     assert not peer.link._awake.is_set()
 
 
-async def test_frame_arrives_although_the_socket_accepts_only_its_beginning(
+async def test_frame_arrives_despite_a_partial_socket_write(
     sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = await _pair(sim)
     (peer,) = a.links._peers.values()
     assert peer.link is not None
     await trio.sleep(LATENCY)  # The writer now waits for data.
-    socket: Any = getattr(peer.link.stream, "_stream", peer.link.stream)  # Below TLS.
+    # The transport stream beneath TLS.
+    socket: Any = getattr(peer.link.stream, "_stream", peer.link.stream)
     accept = socket.send_nowait
     monkeypatch.setattr(socket, "send_nowait", lambda data: accept(data[:10]), raising=False)
 
@@ -145,7 +147,7 @@ async def test_urgent_frames_are_sent_first(sim: Simulation, autojump_clock: Moc
     assert b.bodies == [b"heartbeat", b"append", b"append"]
 
 
-async def test_frames_that_wait_for_the_writer_are_one_write(
+async def test_queued_frames_are_coalesced_into_one_write(
     sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = await _pair(sim)
@@ -161,7 +163,7 @@ async def test_frames_that_wait_for_the_writer_are_one_write(
     assert sim.rules.segments["a", "b"] == before + 1
 
 
-async def test_full_outbox_refuses_frames(sim: Simulation, autojump_clock: MockClock) -> None:
+async def test_full_outbox_rejects_frames(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
     sim.cut(a, b)
 
@@ -175,7 +177,7 @@ async def test_full_outbox_refuses_frames(sim: Simulation, autojump_clock: MockC
     assert outbox.size_bytes <= limits.LINK_OUTBOX_BYTES
 
 
-async def test_send_to_unknown_node_is_refused(sim: Simulation, autojump_clock: MockClock) -> None:
+async def test_send_to_unknown_node_is_rejected(sim: Simulation, autojump_clock: MockClock) -> None:
     a = await sim.node("a", 1)
 
     assert not a.links.send(NodeId("nobody"), Channel.RAFT, b"x")
@@ -199,7 +201,7 @@ async def test_failed_dial_is_reported_and_backs_off(
     assert 14 <= len(failures) == sum(sent) <= 24  # 0.05·2ⁿ up to 5 s, in 60 s.
 
 
-async def test_new_address_is_dialled_without_backoff(
+async def test_new_address_is_dialed_without_backoff(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     a = await sim.node("a", 1)
@@ -213,7 +215,7 @@ async def test_new_address_is_dialled_without_backoff(
     await until(lambda: len(b.frames) == 1)
 
 
-async def test_forgive_ends_the_backoff(sim: Simulation, autojump_clock: MockClock) -> None:
+async def test_forgive_resets_the_backoff(sim: Simulation, autojump_clock: MockClock) -> None:
     a = await sim.node("a", 1)
     b = NodeId("b")
     sim.addresses[b] = Address("127.0.0.1", 9)
@@ -236,7 +238,7 @@ async def test_dial_into_a_partition_times_out(sim: Simulation, autojump_clock: 
     assert a.notes == [DialFailed(b.node, b.address, "timeout")]
 
 
-# Dialling.
+# Dialing.
 
 
 async def test_dial_returns_the_node_at_the_address(
@@ -389,7 +391,7 @@ async def test_restarted_node_replaces_its_old_link(
 # Closing.
 
 
-async def test_half_open_link_ends_after_15_seconds(
+async def test_half_open_link_closes_after_15_seconds(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     a, b = await _pair(sim)
@@ -403,7 +405,7 @@ async def test_half_open_link_ends_after_15_seconds(
     assert a.losses == [LinkLost(b.node, b.boot, clean=False)]
 
 
-async def test_link_survives_a_pause_of_the_own_process(
+async def test_link_survives_a_pause_of_the_local_process(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     a, b = await _pair(sim)
@@ -468,9 +470,7 @@ async def test_bye_sends_queued_frames_and_is_clean(
     assert a.connections == 0
 
 
-async def test_bye_ends_at_its_timeout_without_an_answer(
-    sim: Simulation, autojump_clock: MockClock
-) -> None:
+async def test_bye_times_out_without_a_response(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
     sim.cut(a, b)
     started = trio.current_time()
@@ -494,7 +494,7 @@ async def test_close_is_clean_on_both_sides(sim: Simulation, autojump_clock: Moc
     await until(lambda: b.bodies == [b"first", b"again"])
 
 
-async def test_invalid_frame_ends_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
+async def test_invalid_frame_closes_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
 
     def refuse(body: bytes) -> None:
@@ -511,7 +511,7 @@ async def test_invalid_frame_ends_the_link(sim: Simulation, autojump_clock: Mock
     await until(lambda: b.bodies[-1] == b"sense")
 
 
-async def test_internal_error_ends_only_one_link(
+async def test_internal_error_closes_only_one_link(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     a, b = await _pair(sim)
@@ -528,7 +528,7 @@ async def test_internal_error_ends_only_one_link(
     await until(lambda: b.bodies[-1] == b"still here")
 
     assert b.errors == ["KeyError: 'a bug'"]
-    sim.nodes.remove(b)  # This test caused its failure.
+    sim.nodes.remove(b)  # This node's failure was intentional.
 
 
 async def test_number_of_links_is_limited(

@@ -1,4 +1,4 @@
-"""The Unix socket of a node: only its own user finds and uses it."""
+"""A node's Unix socket can be found and used only by the user who owns it."""
 
 from __future__ import annotations
 
@@ -24,23 +24,24 @@ ADDRESS = "127.0.0.1:7946"
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder with a short path, as sockets need it."""
+    """A directory whose path is short enough for Unix sockets."""
     with TemporaryDirectory(prefix="microos-") as folder:
         yield Path(folder)
 
 
 @pytest.fixture(autouse=True)
 def runtime(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder for the sockets of one test."""
+    """A per-test directory for sockets."""
     monkeypatch.delenv("XDG_RUNTIME_DIR")
     monkeypatch.setenv("TMPDIR", str(folder))
     return folder / f"microos-{os.geteuid()}"
 
 
-def test_the_socket_lies_in_the_data_directory_and_is_found(folder: Path, runtime: Path) -> None:
+def test_the_socket_is_in_the_data_directory_and_is_found(folder: Path, runtime: Path) -> None:
     data = folder / "data"
     data.mkdir()
-    LocalSocket("shop", ADDRESS, data).socket.close()  # As if its process was killed.
+    # Leave the socket file behind, as a killed process would.
+    LocalSocket("shop", ADDRESS, data).socket.close()
 
     ours = LocalSocket("shop", ADDRESS, data)
     other = LocalSocket("shop", "127.0.0.1:1", None)
@@ -85,7 +86,7 @@ def test_a_long_data_directory_does_not_prevent_the_socket(folder: Path, runtime
     ours.socket.close()
 
 
-def test_a_folder_that_others_can_enter_is_not_used(runtime: Path) -> None:
+def test_a_directory_accessible_to_others_is_not_used(runtime: Path) -> None:
     runtime.mkdir(mode=0o755)
     (runtime / local._entry("shop", ADDRESS)).touch()
 
@@ -94,7 +95,7 @@ def test_a_folder_that_others_can_enter_is_not_used(runtime: Path) -> None:
         LocalSocket("shop", ADDRESS, None)
 
 
-async def test_processes_of_other_users_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_processes_of_other_users_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     ours = LocalSocket("shop", ADDRESS, None)
     listener = SystemListener(ours.socket)
     user = os.geteuid()
@@ -119,7 +120,7 @@ async def test_a_node_with_a_secret_serves_its_own_user_without_it(
     async with serving(FakeNode(), SystemNetwork(), key=b"a" * 32, has_socket=True) as address:
         for node in ("", str(address), str(sockets("local")[0])):
             assert await trio.to_thread.run_sync(ask, node) == 2
-        # Another user has other folders.
+        # Another user has different directories.
         monkeypatch.setenv("TMPDIR", str(folder / "other"))
         with pytest.raises(UnauthorizedError, match="requires the cluster secret"):
             await trio.to_thread.run_sync(ask, str(address))

@@ -1,4 +1,4 @@
-"""Tests of the `Network` and `ByteStream` interfaces.
+"""Contract tests for the `Network` and `ByteStream` interfaces.
 
 They run on real loopback sockets and on the in-memory network, each with and without TLS.
 """
@@ -124,7 +124,7 @@ async def test_sending_a_datagram_never_raises(network: Network, to: Address) ->
     a.send(b"closed", to)
 
 
-async def test_closing_a_socket_ends_its_waiting_receive(network: Network) -> None:
+async def test_closing_a_socket_interrupts_a_pending_receive(network: Network) -> None:
     a = await network.udp(ANY)
 
     async with trio.open_nursery() as nursery:
@@ -220,7 +220,7 @@ async def test_abort_resets_the_stream_of_the_peer(network: Network) -> None:
 
 
 @pytest.mark.parametrize("end", ["abort", "aclose"])
-async def test_closing_a_stream_ends_its_waiting_operations(network: Network, end: str) -> None:
+async def test_closing_a_stream_interrupts_pending_operations(network: Network, end: str) -> None:
     listener, ours, theirs = await _connect(network)
 
     async def read() -> None:
@@ -254,7 +254,7 @@ async def test_slow_reader_blocks_the_writer(network: Network) -> None:
     await _close(listener, ours, theirs)
 
 
-async def test_closing_a_listener_ends_its_waiting_accept(network: Network) -> None:
+async def test_closing_a_listener_interrupts_a_pending_accept(network: Network) -> None:
     listener = await network.listen(ANY)
 
     async def wait() -> None:
@@ -268,7 +268,7 @@ async def test_closing_a_listener_ends_its_waiting_accept(network: Network) -> N
         listener.close()
 
 
-async def test_cancelled_operations_can_be_repeated(network: Network) -> None:
+async def test_cancelled_operations_can_be_retried(network: Network) -> None:
     listener, ours, theirs = await _connect(network)
     udp = await network.udp(ANY)
 

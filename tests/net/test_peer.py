@@ -1,4 +1,4 @@
-"""Two connections between the same nodes. The test plays one side, frame by frame."""
+"""Duplicate connections between two nodes. The test scripts one side, frame by frame."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ async def test_spare_connection_replaces_a_broken_link(
     assert [type(note) for note in node.notes] == [LinkUp]
 
 
-async def test_link_lost_by_the_other_side_is_replaced_at_once(
+async def test_link_lost_by_the_other_side_is_replaced_immediately(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)

@@ -1,4 +1,4 @@
-"""Links of nodes with a secret: authentication, errors, and plain control connections."""
+"""Secured links: authentication, errors and unencrypted control connections."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ async def test_node_trusted_by_only_one_side_is_rejected(
     assert first.foreign == other.foreign == ["unauthenticated"]
 
 
-async def test_dialler_must_match_its_certificate(
+async def test_dialer_must_match_its_certificate(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
@@ -146,7 +146,7 @@ async def test_dialler_must_match_its_certificate(
     assert node.foreign == ["unauthenticated"]
 
 
-async def test_dialler_cannot_claim_to_be_another_service(
+async def test_dialer_cannot_claim_to_be_another_service(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
@@ -160,7 +160,7 @@ async def test_dialler_cannot_claim_to_be_another_service(
         assert isinstance(answer, Hello) == accepted, answer
 
 
-async def test_dialled_node_must_match_its_certificate(
+async def test_dialed_node_must_match_its_certificate(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)

@@ -1,4 +1,4 @@
-"""Behaviour that only real sockets have."""
+"""Behavior specific to real sockets."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def test_accept_retries_after_recoverable_errors(autojump_clock: MockClock
     theirs = await listener.accept()
 
     assert errors == []
-    assert trio.current_time() >= 0.2  # It pauses while there are no buffers.
+    assert trio.current_time() >= 0.2  # It backs off while the kernel is out of buffers.
     for stream in (ours, theirs):
         stream.abort()
     listener.close()
@@ -94,7 +94,7 @@ async def test_connection_to_itself_is_refused(monkeypatch: pytest.MonkeyPatch) 
 
     def from_same_port(self: socket.socket, to: tuple[str, int]) -> None:
         holder.close()
-        self.bind(to)  # The kernel chooses this port by chance, once in 28,000 dials.
+        self.bind(to)  # The kernel picks this source port by chance about once in 28,000 dials.
         connect(self, to)
 
     monkeypatch.setattr(socket.socket, "connect", from_same_port)

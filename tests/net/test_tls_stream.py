@@ -240,7 +240,7 @@ async def test_older_tls_and_missing_alpn_are_rejected(
 
 
 def with_elliptic_curve_key(context: ssl.SSLContext) -> None:
-    """Use a key of another kind in a certificate that is valid apart from that."""
+    """Put a different key type in an otherwise valid certificate."""
     keyring = Keyring((A,), "shop")
     [(id, seed)] = keyring.authorities().items()
     uri = certificates.encrypt_uri(certificates.uri_of("shop", "orders", "n1"), keyring, b"n" * 12)
@@ -456,7 +456,7 @@ async def test_close_waits_only_briefly_for_buffer_space(autojump_clock: MockClo
 
 @given(st.binary(min_size=1, max_size=300), st.booleans())
 @settings(max_examples=60)
-def test_invalid_handshake_raises_only_seal_error(data: bytes, server: bool) -> None:
+def test_invalid_handshake_raises_only_tls_error(data: bytes, server: bool) -> None:
     session = tls("n2").accept() if server else tls("n2").dial()
     session.do_handshake()
 
@@ -494,7 +494,7 @@ def test_tampered_records_raise_only_remote_protocol_error(data: bytes, place: i
 
 @given(st.integers(0, 3), st.integers(0, 5000), st.integers(1, 255))
 @settings(max_examples=60)
-def test_damaged_handshake_raises_only_seal_error(flight: int, place: int, flip: int) -> None:
+def test_corrupt_handshake_raises_only_tls_error(flight: int, place: int, flip: int) -> None:
     sides = [tls("n1").dial(), tls("n2").accept()]
     done = [False, False]
 

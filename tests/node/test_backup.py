@@ -1,4 +1,4 @@
-"""Backups of the data of a cluster, and their restoration in another cluster."""
+"""Backing up a cluster's data and restoring it into another cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def token_of(cluster: Cluster, number: int) -> int:
 
 @pytest.mark.operations
 @pytest.mark.seeds(1)
-def test_a_new_cluster_continues_with_a_backup(seed: int) -> None:
+def test_a_new_cluster_continues_from_a_backup(seed: int) -> None:
     settings = Settings.local(secret=SECRET)
     saved: list[bytes] = []
     tokens: list[int] = []
@@ -67,7 +67,7 @@ def test_a_new_cluster_continues_with_a_backup(seed: int) -> None:
     run_cluster(restored, 3, seed=seed + 100, settings=settings)
 
 
-def test_a_restoration_that_takes_too_long_is_not_reported_as_refused() -> None:
+def test_a_restore_that_times_out_is_not_reported_as_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[cluster.leader()]
@@ -82,7 +82,7 @@ def test_a_restoration_that_takes_too_long_is_not_reported_as_refused() -> None:
     run_cluster(scenario, 3, seed=1)
 
 
-def test_a_damaged_backup_changes_nothing() -> None:
+def test_a_corrupt_backup_changes_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].config.set("orders", 1)

@@ -1,4 +1,4 @@
-"""`microos.open`: wrong arguments, and exceptions that leave the block of a node."""
+"""`microos.open`: invalid arguments, and exceptions that propagate out of the node's block."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_seeds_given_to_open_satisfy_a_setting_from_the_environment(
         (microos.Settings.local(), "Settings"),
     ],
 )
-def test_an_argument_that_is_not_a_service_is_refused(argument: object, found: str) -> None:
+def test_an_argument_that_is_not_a_service_is_rejected(argument: object, found: str) -> None:
     with pytest.raises(TypeError, match=f"expected services, got a value of type {found}; "):
         microos.open(cast(Any, argument))
 
@@ -79,8 +79,8 @@ def test_a_node_that_could_not_open_is_not_the_current_one(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_the_store_of_a_restarted_node_works_at_once(tmp_path: Path) -> None:
-    """The ring has its former process for a moment."""
+def test_the_store_of_a_restarted_node_works_immediately(tmp_path: Path) -> None:
+    """For a moment, the ring still lists the node's previous process."""
 
     async def main() -> None:
         for number in range(3):
@@ -90,7 +90,7 @@ def test_the_store_of_a_restarted_node_works_at_once(tmp_path: Path) -> None:
     trio.run(main)
 
 
-def test_programs_are_told_about_values_of_the_wrong_type() -> None:
+def test_values_of_the_wrong_type_are_reported_to_the_application() -> None:
     async def main() -> None:
         billing = microos.Service("billing")
         async with microos.open(billing, settings=microos.Settings.local()) as node:

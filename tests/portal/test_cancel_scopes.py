@@ -1,4 +1,4 @@
-"""The cancel scopes of anyio and asyncio work at every point of a node's blocks."""
+"""anyio and asyncio cancel scopes work at every point in a node's context managers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Operations of asyncio programs and threads that end early leave nothing behind.
+"""Interrupted operations of asyncio tasks and threads leak nothing.
 
-An instrument of the node's event loop interrupts the program when the node has taken the nth step
-for an operation. So each operation is interrupted at every point.
+An instrument on the node's event loop interrupts the application after the node's nth step for an
+operation, so that each operation is interrupted at every possible point.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.prop]
 
 LOCAL = microos.Settings.local()
 WAIT = 10.0
-"""[s]"""
+"""Seconds to wait for a result."""
 
 shop = microos.Service("shop")
 running: Counter[str] = Counter()
@@ -73,20 +73,20 @@ class Interrupt(trio.abc.Instrument):
 
 
 def tasks() -> Counter[str]:
-    """Return the tasks of the node by name, without the workers that are kept for later."""
+    """Return the node's tasks by name, excluding idle pooled workers."""
     found = running_tasks()
     return Counter({name: n for name, n in found.items() if not name.endswith("Portal._work")})
 
 
 def busy_queues(node: Any) -> dict[str, int]:
-    """Return the queues that hold operations. This question itself is one request."""
+    """Return the queues that hold operations. This query itself counts as one request."""
     ignored = ("bootstrap.", "gossip.", "links.", "consensus.", "portal.requests")
     queues = [q for q in node.statistics().queues if not q.name.startswith(ignored)]
     return {queue.name: queue.size for queue in queues if queue.size}
 
 
 def in_node(node: Any, function: Callable[[], Any]) -> Any:
-    """Run a function in the node's thread, from an asyncio program."""
+    """Run a function in the node's thread from asyncio code."""
     return node._bridge.run_now(function)
 
 
@@ -149,7 +149,7 @@ def test_an_asyncio_task_cancelled_at_any_step_leaves_nothing_behind(name: str) 
 
                 def cancel(task: asyncio.Future[object], is_cancelled: threading.Event) -> None:
                     task.cancel()
-                    # The task handles it in the next turn of the event loop.
+                    # The task handles the cancellation in the next event loop iteration.
                     loop.call_soon(loop.call_soon, is_cancelled.set)
 
                 def interrupt(task: Any = task, done: threading.Event = is_cancelled) -> None:
@@ -224,7 +224,7 @@ def test_a_thread_interrupted_at_any_step_leaves_nothing_behind(name: str) -> No
                 bridge.run_now(partial(trio.lowlevel.add_instrument, instrument))
                 operation(node)
                 instrument.has_ended = True
-                bridge.run_now(bool)  # A signal that was sent has arrived after this.
+                bridge.run_now(bool)  # Any pending signal has been delivered once this returns.
             except KeyboardInterrupt:
                 interrupted += 1
             instrument.has_ended = True

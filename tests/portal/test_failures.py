@@ -1,4 +1,4 @@
-"""Nodes in a thread of their own, after failures of the node or of the program."""
+"""Nodes that run in their own thread, after a failure of the node or the application."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_cancelled_requests_keep_no_more_workers_than_the_limit() -> None:
     asyncio.run(main())
 
 
-def test_a_refused_second_entry_does_not_keep_the_lock() -> None:
+def test_a_rejected_reentry_does_not_keep_the_lock() -> None:
     with blocking.open(settings=LOCAL) as node:
         lock = node.sync.lock("ledger")
         with lock, pytest.raises(RuntimeError, match="only once"), lock:
@@ -111,13 +111,13 @@ def test_a_refused_second_entry_does_not_keep_the_lock() -> None:
             pass
 
 
-def test_middleware_takes_no_thread_from_its_handler() -> None:
+def test_middleware_does_not_take_a_thread_from_its_handler() -> None:
     with blocking.open(shop, settings=LOCAL, middleware=[pass_on]) as node:
         assert node.call(price, "book", timeout=5.0) == 4
 
 
-def test_an_abandoned_handler_gives_its_thread_back() -> None:
-    """Its readers end early, and it waits for them, or for a change that never comes."""
+def test_an_abandoned_handler_releases_its_thread() -> None:
+    """Its readers stop early while it waits for them, or for a change that never comes."""
     with blocking.open(shop, settings=LOCAL) as node:
         node.wait_ready()
         for _ in range(3):
@@ -137,7 +137,7 @@ def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch
             stuck.append(note)
 
     def outcome() -> str:
-        """Return the result of a call, or its error, perhaps quoted by the circuit breaker."""
+        """Return a call's result or its error, which the circuit breaker may have quoted."""
         time.sleep(0.01)
         try:
             return str(node.call(price, "book", timeout=0.1))
@@ -159,7 +159,7 @@ def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, StopIteration])
-def test_no_exception_of_a_handler_in_a_thread_ends_the_node(error: type[BaseException]) -> None:
+def test_no_exception_of_a_threaded_handler_stops_the_node(error: type[BaseException]) -> None:
     with blocking.open(shop, settings=LOCAL) as node:
         with pytest.raises(microos.RemoteError, match=error.__name__):
             node.call(fail, error.__name__)
@@ -208,7 +208,7 @@ def test_an_interrupted_reader_misses_no_item() -> None:
     assert asyncio.run(asyncio.wait_for(main(), 30.0)) == [*range(200)]
 
 
-def test_the_error_that_stopped_a_node_is_named_by_the_next_one() -> None:
+def test_the_error_that_stopped_a_node_is_reported_by_the_next_one() -> None:
     with pytest.raises(microos.UnavailableError) as caught, blocking.open(settings=LOCAL) as node:
         stop_with_error(node)
         node.config.set("limits", 1)
@@ -226,7 +226,7 @@ def test_a_lazy_node_opens_again_after_a_failure() -> None:
 
 
 class CountingLock:
-    """Counts the threads that want it."""
+    """Counts the threads that try to acquire it."""
 
     def __init__(self) -> None:
         self.wanted = 0

@@ -1,4 +1,4 @@
-"""A forked child leaves its parent's blocks and exits, and the parent notices nothing."""
+"""A forked child unwinds its parent's context managers and exits without affecting the parent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The three bridges offer the same methods, arguments, results and errors."""
+"""The three front ends offer the same methods, arguments, results and errors."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ tenant: ContextVar[str] = ContextVar("tenant", default="")
 
 
 def handle_classes() -> dict[str, type[Handle]]:
-    """Return all classes that programs use, by name."""
+    """Return all application-facing classes by name."""
     return {each.__name__: each for each in blocking_stub.handles()}
 
 
 def stub_signatures() -> dict[tuple[str, str], list[str]]:
-    """Return the parameters of each method in the stub, without those of overloads but the last."""
+    """Return the parameters of each method in the stub, using only the last of any overloads."""
     tree = ast.parse((blocking_stub.ROOT / "microos" / "blocking.pyi").read_text())
     return {
         (node.name, method.name): [a.arg for a in ast.walk(method.args) if isinstance(a, ast.arg)]
@@ -53,7 +53,7 @@ def public_methods() -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("name", "method"), [*public_methods()])
-def test_each_door_has_each_method_with_the_same_parameters(name: str, method: str) -> None:
+def test_each_front_end_has_each_method_with_the_same_parameters(name: str, method: str) -> None:
     kind = handle_classes()[name]
     wanted = inspect.signature(getattr(kind, method)).replace(return_annotation=None)
     handle = kind.__new__(kind)
@@ -75,21 +75,21 @@ def test_each_door_has_each_method_with_the_same_parameters(name: str, method: s
     assert sorted(stub_signatures()[name, stub_name]) == sorted(wanted.parameters)
 
 
-def test_each_door_is_opened_with_the_same_arguments() -> None:
+def test_each_front_end_is_opened_with_the_same_arguments() -> None:
     wanted = inspect.signature(microos.open).parameters
 
     for bridge in (aio.open, blocking.open, blocking.lazy):
         assert inspect.signature(bridge).parameters == wanted
 
 
-# One scenario for all bridges.
+# The same scenario on every front end.
 
 shop = microos.Service("shop")
 
 
 @shop.rpc
 def price(item: str, count: int = 1) -> int:
-    """It runs in a thread at every bridge."""
+    """Runs in a thread with every front end."""
     assert threading.current_thread() is not threading.main_thread()
     if not item:
         raise ValueError("no item")
@@ -136,7 +136,7 @@ OPERATIONS: dict[str, Callable[[Any], Any]] = {
 
 
 def shown(result: object) -> object:
-    """Return a result or an error without versions, which contain the time."""
+    """Return a result or an error with its versions removed, since they contain timestamps."""
     if isinstance(result, Exception):
         return re.sub(r"\d{20,}", "VERSION", f"{type(result).__name__}: {result}")
     return "VERSION" if isinstance(result, int) and result > 1e20 else result
@@ -188,7 +188,7 @@ async def two_items() -> AsyncIterator[str]:
 
 
 @pytest.mark.slow
-def test_all_doors_give_the_same_results_and_errors() -> None:
+def test_all_front_ends_give_the_same_results_and_errors() -> None:
     async def with_trio() -> list[object]:
         async with microos.open(shop, settings=LOCAL) as node:
             await node.wait_ready()
@@ -275,7 +275,7 @@ def test_context_reaches_the_handler_and_its_children_and_never_leaks() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("handler", [who_in_asyncio, who_in_a_thread])
-def test_context_reaches_handlers_of_asyncio_programs(handler: Any) -> None:
+def test_context_reaches_handlers_of_asyncio_applications(handler: Any) -> None:
     async def main() -> None:
         async with aio.open(echo, settings=LOCAL, middleware=[send_tenant]) as node:
 

@@ -1,4 +1,4 @@
-"""Bounds of programs in other threads than their node, and cancellation from two sides."""
+"""Limits for applications that run outside the node's thread, and cancellation from both sides."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 shop = microos.Service("shop")
 running: list[int] = []
-"""The number of running handlers, each time one starts."""
+"""The number of running handlers, sampled whenever one starts."""
 _started: dict[int, None] = {}
 
 
@@ -69,7 +69,7 @@ def test_requests_wait_their_turn_and_nested_calls_find_a_thread(
     assert asyncio.run(main()) == [*range(10)]
 
 
-def test_a_node_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unresponsive_node_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "RESPONSE_TIMEOUT", 0.05)
     release = threading.Event()
 
@@ -81,7 +81,7 @@ def test_a_node_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch) -
         release.set()
 
 
-def test_a_cancellation_of_the_program_wins_over_a_lost_lock() -> None:
+def test_application_cancellation_wins_over_a_lost_lock() -> None:
     async def main() -> None:
         async with aio.open(settings=microos.Settings.local()) as node:
             await node.wait_ready()
@@ -123,7 +123,7 @@ def test_a_cancellation_while_the_node_stops_is_raised_after_it() -> None:
     assert ended == []
 
 
-def test_a_stream_of_the_program_is_closed_if_the_handler_stops_reading() -> None:
+def test_an_application_stream_is_closed_if_the_handler_stops_reading() -> None:
     closed = []
 
     async def items() -> AsyncIterator[str]:

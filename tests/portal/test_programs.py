@@ -1,4 +1,4 @@
-"""Programs that embed a node in a thread of its own: blocks, errors, ends and forks."""
+"""Applications that embed a node in its own thread: blocks, errors, exits and forks."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_lost_lock_cancels_the_block_of_an_asyncio_task() -> None:
             current = asyncio.current_task()
             assert current is not None
             assert current.cancelling() == 0
-            async with asyncio.timeout(10.0):  # The task goes on, and the lock becomes free.
+            async with asyncio.timeout(10.0):  # The task continues, and the lock is released.
                 async with node.sync.lock("ledger", ttl=2.0):
                     pass
 
@@ -69,7 +69,7 @@ def test_a_lost_lock_is_seen_by_a_thread() -> None:
                     lease.check()
 
 
-def test_an_error_of_the_node_ends_the_block_of_the_program() -> None:
+def test_a_node_error_aborts_the_block_of_the_application() -> None:
     async def fail() -> None:
         raise AssertionError("broken invariant")
 
@@ -83,7 +83,7 @@ def test_an_error_of_the_node_ends_the_block_of_the_program() -> None:
         asyncio.run(main())
 
 
-def test_a_taken_port_is_an_error_of_every_door() -> None:
+def test_a_port_in_use_is_an_error_in_every_front_end() -> None:
     async def open_again(settings: microos.Settings) -> None:
         async with aio.open(settings=settings):
             pass
@@ -96,10 +96,10 @@ def test_a_taken_port_is_an_error_of_every_door() -> None:
             blocking.open(settings=settings).__enter__()
 
 
-# Use from the wrong place.
+# Use from the wrong context.
 
 
-def test_a_node_is_refused_where_it_would_block_or_hang() -> None:
+def test_a_node_is_rejected_where_it_would_block_or_hang() -> None:
     async def use_from_trio(node: blocking.Node) -> None:
         node.kv.bucket("carts").get("ann")
 
@@ -134,18 +134,18 @@ def test_async_handlers_need_an_event_loop() -> None:
 
 
 def run(code: str) -> str:
-    """Run a program that ends by itself; return what it prints."""
+    """Run a script to completion and return its output."""
     ended = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False
     )
-    # A node reports that it has stalled whenever the machine is busy.
+    # A node reports a stall whenever the machine is busy.
     errors = [line for line in ended.stderr.splitlines() if not line.startswith("gossip.stalled")]
     assert (ended.returncode, errors) == (0, [])
     return ended.stdout
 
 
 @pytest.mark.slow
-def test_a_lazy_node_opens_once_per_process_and_ends_with_it() -> None:
+def test_a_lazy_node_opens_once_per_process_and_closes_at_exit() -> None:
     printed = run(
         "import os, sys, microos, microos.blocking\n"
         "node = microos.blocking.lazy(settings=microos.Settings.local())\n"
@@ -162,7 +162,7 @@ def test_a_lazy_node_opens_once_per_process_and_ends_with_it() -> None:
 
 
 @pytest.mark.slow
-def test_a_forked_process_reads_no_outdated_values() -> None:
+def test_a_forked_process_reads_no_stale_values() -> None:
     printed = run(
         "import os, microos, microos.blocking\n"
         "node = microos.blocking.lazy(settings=microos.Settings.local())\n"
@@ -258,7 +258,7 @@ def test_the_handler_that_blocks_the_event_loop_is_logged(caplog: pytest.LogCapt
     assert "seconds=0." in found
 
 
-async def test_a_late_event_loop_without_a_handler_is_not_reported() -> None:
+async def test_a_lagging_event_loop_without_a_handler_is_not_reported() -> None:
     notes: list[LoopBlocked] = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(BlockedLoopDetector({}, lambda _, note: notes.append(note)).run)  # type: ignore[arg-type]

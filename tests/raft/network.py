@@ -1,9 +1,8 @@
-"""A Raft group in one process. A test controls its cores, disks, messages and time step by step.
+"""An in-process Raft group whose cores, disks, messages and time are stepped by the test.
 
-Nothing happens by itself. A test delivers, drops and repeats messages, makes batches
-durable, applies entries, crashes and restarts members. `settle` and `advance` do all
-that in the normal order. After each step the invariants between several members are
-checked.
+Nothing happens on its own: the test delivers, drops and duplicates messages, persists batches,
+applies entries, and crashes and restarts members. `settle` and `advance` do all of that in the
+normal order. The cross-member invariants are checked after every step.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ def configuration(voters: Iterable[str], learners: Iterable[str] = ()) -> Config
 
 
 def entries(*terms: int, first: int = 1) -> tuple[RaftEntry, ...]:
-    """Return entries of these terms, starting at index `first`, each with different data."""
+    """Return entries with the given terms and distinct data, starting at index `first`."""
     return tuple(
         RaftEntry(
             Term(term), Index(first + at), 0, EntryKind.COMMAND, b"%d/%d" % (term, first + at)
@@ -101,7 +100,7 @@ def follower(raft: Raft, name: str) -> FollowerProgress:
 
 
 def drain(raft: Raft) -> list[tuple[NodeId, Message]]:
-    """Make everything durable and apply it. Return all messages that the core sends meanwhile."""
+    """Persist and apply everything, and return the messages that the core sends meanwhile."""
     messages: list[tuple[NodeId, Message]] = []
     while True:
         effects = raft.take()
@@ -132,7 +131,7 @@ class Platter:
             self.mark, self.entries = persist.snapshot, []
         if persist.entries:
             first = persist.entries[0].index
-            assert first <= self.last_index + 1, "a gap on disk"
+            assert first <= self.last_index + 1, "the log on disk has a gap"
             self.entries = [e for e in self.entries if e.index < first] + list(persist.entries)
         if persist.hard_state is not None:
             assert persist.hard_state.term >= self.hard_state.term
@@ -191,7 +190,7 @@ class Network:
         self.blocked: set[tuple[NodeId, NodeId]] = set()
         self.members: dict[NodeId, Member] = {}
         self.context = 0
-        # State of the invariant checks.
+        # State for the invariant checks.
         self.leaders: dict[Term, NodeId] = {}
         self.votes: dict[tuple[NodeId, Term], NodeId] = {}
         self.applied: dict[Index, RaftEntry] = {}
@@ -249,7 +248,7 @@ class Network:
     # Steps.
 
     def turn(self, member: Member) -> RaftEffects:
-        """Carry out the effects of a core."""
+        """Execute a core's effects."""
         core = member.core
         effects = core.take()
         core.check()
@@ -258,13 +257,13 @@ class Network:
         for to, message in effects.messages:
             assert to != member.id
             self._check_promise(member, to, message)
-            # As on a real link: every message must pass the decoder.
+            # As on a real link, every message must pass the decoder.
             self.wire.append(Packet(member.id, to, decode_message(encode(message))))
         for entry in effects.committed:
             self._check_committed(member, entry)
         member.applying.extend(effects.committed)
         for ready in effects.reads:
-            assert ready.index >= self.asked.pop((member.id, ready.context)), "a stale read"
+            assert ready.index >= self.asked.pop((member.id, ready.context)), "stale read"
         for context in effects.dropped:
             del self.asked[member.id, context]
         member.reads.extend(effects.reads)
@@ -388,7 +387,7 @@ class Network:
         return answer
 
     def read(self, name: str) -> int:
-        """Request a read and return its context. It must see all commits up to now."""
+        """Request a read, which must see every commit so far, and return its context."""
         member = self[name]
         self.context += 1
         newest = max((m.core.commit for m in self.running()), default=Index(0))
@@ -455,20 +454,26 @@ class Network:
             isinstance(message, VoteResponse) and message.granted
         ):
             choice = member.id if isinstance(message, VoteRequest) else to
-            assert self.votes.setdefault((member.id, message.term), choice) == choice, "two votes"
+            assert self.votes.setdefault((member.id, message.term), choice) == choice, (
+                "voted twice in one term"
+            )
             assert state.term >= message.term
-            assert state.term > message.term or state.vote == choice, "a vote not durable"
+            assert state.term > message.term or state.vote == choice, (
+                "vote sent before it was durable"
+            )
         if (
             isinstance(message, AppendResponse)
             and not message.reject
             and state.term == message.term
         ):
-            assert member.memory_disk.last_index >= message.index, "acknowledged before durable"
+            assert member.memory_disk.last_index >= message.index, (
+                "entry acknowledged before it was durable"
+            )
 
     def _check_committed(self, member: Member, entry: RaftEntry) -> None:
         """Check that all members apply the same entry at each index, after it is durable."""
         assert self.applied.setdefault(entry.index, entry) == entry, "a committed entry changed"
-        assert member.memory_disk.last_index >= entry.index, "applied before durable"
+        assert member.memory_disk.last_index >= entry.index, "entry applied before it was durable"
 
     def _check_notes(self, member: Member, notes: Iterable[Note]) -> None:
         current = member.core.term

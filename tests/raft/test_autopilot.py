@@ -41,8 +41,8 @@ def ids(names: str) -> tuple[NodeId, ...]:
 def view(voters: str, learners: str = "", **members: MemberHealth) -> AutopilotInput:
     """Return the view of leader `a`.
 
-    All nodes are alive and caught up unless `members` says otherwise. A node that left still
-    answers, because it is removed before it stops.
+    All nodes are alive and caught up unless `members` says otherwise. A node that has left still
+    responds, because it is removed before it stops.
     """
     known = {NodeId(name): ALIVE for name in voters + learners}
     known |= {NodeId(name): member for name, member in members.items()}
@@ -70,7 +70,7 @@ def test_no_change_is_due_in_a_healthy_group() -> None:
     assert next_action(view("abcde", "fg")) is None
 
 
-def test_no_change_is_due_during_another_one_or_before_an_own_entry_is_committed() -> None:
+def test_no_change_is_due_during_another_one_or_before_the_leader_commits_an_entry() -> None:
     wanting = view("abc", "de")
     joint = msgspec.structs.replace(wanting.configuration, outgoing=ids("ab"))
 
@@ -103,7 +103,7 @@ def test_a_full_group_takes_another_node_only_for_a_lost_one() -> None:
     assert full("de") == change(remove="e")
 
 
-def test_learners_that_left_or_are_dead_for_long_are_removed() -> None:
+def test_learners_that_left_or_are_long_dead_are_removed() -> None:
     assert next_action(view("abc", "def", d=DEAD, e=LEFT, f=FRESHLY_DEAD)) == change(remove="de")
 
 
@@ -127,13 +127,13 @@ def test_only_long_lived_learners_that_have_caught_up_are_promoted() -> None:
     assert next_action(msgspec.structs.replace(view("a", "bc"), healthy_since=NOW - 9.0)) is None
 
 
-def test_a_voter_dead_for_long_is_replaced_by_a_learner() -> None:
+def test_a_long_dead_voter_is_replaced_by_a_learner() -> None:
     assert next_action(view("abc", "d", c=DEAD)) == change("d", remove="c")
     assert next_action(view("abc", "d", c=FRESHLY_DEAD)) is None
     assert next_action(view("abc", c=DEAD)) is None
 
 
-def test_a_voter_that_still_answers_the_leader_is_not_dead() -> None:
+def test_a_voter_that_still_responds_to_the_leader_is_not_dead() -> None:
     heard = view("abc", "d", c=DEAD)
     progress = {**heard.progress, NodeId("c"): HERE}
 
@@ -152,7 +152,7 @@ def test_one_dead_of_four_voters_is_removed() -> None:
     assert next_action(restless) == change(remove="d")
 
 
-def test_a_voter_that_left_is_replaced_at_once() -> None:
+def test_a_voter_that_left_is_replaced_immediately() -> None:
     fresh = msgspec.structs.replace(view("abc", "d", c=LEFT), healthy_since=NOW - 1.0)
 
     assert next_action(fresh) == change("d", remove="c")
@@ -176,16 +176,16 @@ def test_a_leaving_leader_transfers_to_the_voter_with_the_longest_log() -> None:
     )
 
 
-def test_a_leader_that_cannot_reach_a_living_voter_lets_another_one_lead() -> None:
+def test_a_leader_that_cannot_reach_a_live_voter_lets_another_one_lead() -> None:
     current = view("abc", c=MemberHealth("alive", LONG_AGO, linked=False))
-    assert next_action(current) is None  # It still answers.
+    assert next_action(current) is None  # It still responds.
 
     progress = {**current.progress, NodeId("c"): SILENT}
     current = msgspec.structs.replace(current, progress=progress)
     assert next_action(current) == LeadershipTransfer(NodeId("b"))
     assert next_action(msgspec.structs.replace(current, healthy_since=NOW - 29.0)) is None
 
-    # The disk of `c` hangs, it is dead, or it was away itself and has just returned.
+    # The disk of `c` hangs, `c` is dead, or it was partitioned and has only just returned.
     for member in (ALIVE, FRESHLY_DEAD, MemberHealth("alive", NOW - 9.0, linked=False)):
         members = {**current.members, NodeId("c"): member}
         assert next_action(msgspec.structs.replace(current, members=members)) is None
@@ -216,7 +216,7 @@ IN_MEMORY = MemberHealth("alive", LONG_AGO, durable=False)
 def test_a_stopped_voter_keeps_its_vote_until_it_counts_as_dead() -> None:
     assert next_action(view("abc", "d", c=STOPPED)) is None
     stopped_for_long = view("abc", "d", c=MemberHealth("stopped", LONG_AGO))
-    assert next_action(stopped_for_long) is None  # The node still answers the leader.
+    assert next_action(stopped_for_long) is None  # The node still responds to the leader.
     silent = {**stopped_for_long.progress, NodeId("c"): SILENT}
 
     assert next_action(msgspec.structs.replace(stopped_for_long, progress=silent)) == change(
@@ -224,7 +224,7 @@ def test_a_stopped_voter_keeps_its_vote_until_it_counts_as_dead() -> None:
     )
 
 
-def test_a_stopped_voter_is_replaced_if_the_others_are_no_majority() -> None:
+def test_a_stopped_voter_is_replaced_if_the_others_are_not_a_majority() -> None:
     assert next_action(view("a", "b", a=STOPPED)) == change("b", learn="a")
     assert next_action(view("abc", "d", b=STOPPED, c=STOPPED)) == change("d", learn="b")
     assert next_action(view("abc", b=STOPPED, c=STOPPED)) is None
@@ -234,7 +234,7 @@ def test_a_node_without_data_directory_never_replaces_one_with() -> None:
     assert next_action(view("abc", "d", c=DEAD, d=IN_MEMORY)) is None
     assert next_action(view("a", "bc", b=IN_MEMORY, c=IN_MEMORY)) is None
     assert next_action(view("a", "b", a=STOPPED, b=IN_MEMORY)) is None
-    # The only node with a data directory leaves for good.
+    # The only node with a data directory is decommissioned.
     assert next_action(view("a", "b", a=LEFT, b=IN_MEMORY)) == change("b", remove="a")
 
 
@@ -255,7 +255,7 @@ def test_votes_move_to_the_nodes_with_a_data_directory() -> None:
     assert next_action(alone) == change("b", learn="a")
 
 
-def test_other_zones_and_hosts_are_preferred_then_the_nodes_up_for_longest() -> None:
+def test_other_zones_and_hosts_are_preferred_then_the_longest_uptime() -> None:
     def at(zone: str, host: str, since: float = LONG_AGO) -> MemberHealth:
         return MemberHealth("alive", since, zone=zone, host=host)
 
@@ -277,7 +277,7 @@ def test_other_zones_and_hosts_are_preferred_then_the_nodes_up_for_longest() -> 
     )
 
 
-def test_no_region_has_more_voters_than_it_must() -> None:
+def test_no_region_has_more_voters_than_necessary() -> None:
     def at(zone: str) -> MemberHealth:
         return MemberHealth("alive", LONG_AGO, zone=zone)
 
@@ -291,7 +291,7 @@ def test_no_region_has_more_voters_than_it_must() -> None:
     assert next_action(view("abcef", "dgh", **eu, **us, h=at("asia/a"))) == change("h", learn="b")
 
 
-def test_a_region_without_a_copy_of_the_log_gets_one_and_then_a_voter() -> None:
+def test_a_region_without_a_replica_of_the_log_gets_one_and_then_a_voter() -> None:
     zones = {name: "eu" if name < "e" else "us" for name in "abcdefg"}
     nodes = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
     current = msgspec.structs.replace(view("abc", "d", **nodes), log_replicas=4)
@@ -299,7 +299,7 @@ def test_a_region_without_a_copy_of_the_log_gets_one_and_then_a_voter() -> None:
     assert settled(current) == Configuration(voters=ids("ace"), learners=ids("f"))
 
 
-def test_copies_of_the_log_are_spread_over_the_zones_of_a_region() -> None:
+def test_replicas_of_the_log_are_spread_over_the_zones_of_a_region() -> None:
     zones = {name: "eu/a" if name < "f" else "eu/b" for name in NODES}
     nodes = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
     current = msgspec.structs.replace(view("abc", "de", **nodes), log_replicas=5, desired=3)
@@ -332,7 +332,7 @@ _zones = st.sampled_from(["", "1", "2/a", "2/b"])
 
 @st.composite
 def views(draw: st.DrawFn, *, calm: bool = False) -> AutopilotInput:
-    """Draw any group led by `a`. With `calm`, each node is either caught up or gone for long."""
+    """Draw a group led by `a`. With `calm`, every node is either caught up or long gone."""
     roles = {name: draw(st.sampled_from(["voter", "voter", "learner", "none"])) for name in NODES}
     roles["a"] = "voter"
     base = view(

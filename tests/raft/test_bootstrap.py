@@ -82,7 +82,7 @@ class Simulation:
             self.update_reachable(acceptor)
 
     def turn(self, acceptor: Address, *, crash: str = "") -> None:
-        """Carry out the effects of a core, or crash before or after the write."""
+        """Execute a core's effects, optionally crashing before or after the write."""
         core = self.up[acceptor]
         core.check()
         effects = core.take()
@@ -187,7 +187,7 @@ def test_the_quiet_time_starts_when_a_majority_is_reachable() -> None:
     assert sim.up[first].deadline == sim.now + SETTINGS.quiet
 
 
-def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
+def test_a_node_that_discovers_a_cluster_does_not_bootstrap() -> None:
     sim = Simulation(3)
     heard = InitialCluster(b"x" * 16, 1)
     core = sim.up[sim.acceptors[0]]
@@ -297,7 +297,7 @@ def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None
     assert core.take().notes == [AcceptorsChanged(FIVE, FIVE[:3])]
 
 
-def test_a_node_that_is_no_acceptor_waits_for_the_result() -> None:
+def test_a_node_that_is_not_an_acceptor_waits_for_the_result() -> None:
     core = bootstrap_of_three(None)
     core.update_reachable({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
     assert core.deadline == inf
@@ -350,7 +350,7 @@ def test_undecodable_bytes_raise_a_protocol_error(body: bytes) -> None:
 
 
 @pytest.mark.seeds(30)
-def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None:
+def test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap(seed: int) -> None:
     sim, faulty = Simulation(5, seed), FIVE[4]
     del sim.up[faulty]
     sim.update_all_reachable()
@@ -366,7 +366,7 @@ def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None
     for _ in range(60):
         message = decode_bootstrap_message(encode(nonsense.of(BootstrapMessage)))
         if isinstance(message, BootstrapChosen):
-            continue  # The announcement of another cluster is believed.
+            continue  # An announcement of another cluster is trusted.
         acceptor = sim.random.choice(FIVE[:4])
         sim.up[acceptor].receive(message, faulty, sim.now)
         sim.turn(acceptor)

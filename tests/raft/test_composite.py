@@ -1,4 +1,4 @@
-"""The composite state machine: exactly-once commands, equal replicas and no exceptions."""
+"""The composite state machine: exactly-once commands, identical replicas and no exceptions."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Notebook:
         self.lines = _decode(data) if data else []
 
     def check(self) -> None:
-        """Nothing can be wrong."""
+        """Do nothing; this machine has no invariants."""
 
 
 class Log:
@@ -119,7 +119,7 @@ def test_an_entry_with_an_earlier_time_does_not_turn_the_clock_back() -> None:
         assert machines.time == max(50, time)
 
 
-def test_a_command_without_a_valid_session_is_refused() -> None:
+def test_a_command_without_a_valid_session_is_rejected() -> None:
     log = Log(Notebook())
 
     assert refusal(log.command(0, 1, b"x")) == "bad_request"
@@ -130,7 +130,7 @@ def test_a_command_without_a_valid_session_is_refused() -> None:
     assert log.notebooks[0].lines == []
 
 
-def test_a_command_for_an_unknown_machine_is_refused_and_the_refusal_is_kept() -> None:
+def test_a_command_for_an_unknown_machine_is_rejected_and_the_rejection_is_cached() -> None:
     log = Log(Notebook())
     session = log.open()
 
@@ -152,7 +152,7 @@ def test_the_end_of_a_session_reaches_every_machine_in_order_at_one_index() -> N
     assert refusal(log.command(session, 1, b"x")) == "session_expired"
 
 
-def test_the_sessions_of_an_excluded_node_end_with_the_command_that_excludes_it() -> None:
+def test_the_sessions_of_a_revoked_node_end_with_the_command_that_revokes_it() -> None:
     class Members(Notebook):
         def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
             outcome = super().apply(session, command, stamp)

@@ -128,7 +128,7 @@ def test_a_demoted_voter_becomes_a_learner_when_the_joint_change_ends() -> None:
         ),
     ],
 )
-def test_an_impossible_change_is_refused_with_a_reason(
+def test_an_impossible_change_is_rejected_with_a_reason(
     begin: Configuration, change: ConfigurationChange, reason: str
 ) -> None:
     assert rejection_reason(begin, change) == reason

@@ -1,4 +1,4 @@
-"""Scenarios of one core or a few. Many reproduce a bug of another implementation."""
+"""Scenarios with one or a few cores, many of which reproduce bugs in other implementations."""
 
 from __future__ import annotations
 
@@ -213,8 +213,8 @@ def test_a_removed_member_does_not_disrupt_the_group() -> None:
     assert leader.core.role is ElectionRole.LEADER
 
 
-def test_a_removed_member_learns_at_once_that_its_removal_is_committed() -> None:
-    """Also while it has unacknowledged entries, because its answers may never arrive."""
+def test_a_removed_member_learns_immediately_that_its_removal_is_committed() -> None:
+    """Even while it has unacknowledged entries, because its responses may never arrive."""
     raft = lead()
     for name in "bc":
         acknowledge(raft, name, raft.log.last_index)
@@ -274,7 +274,7 @@ def test_a_member_can_campaign_until_its_removal_is_committed() -> None:
     assert not raft._can_campaign()
 
 
-def test_a_member_without_a_vote_forgets_a_leader_that_it_does_not_hear() -> None:
+def test_a_non_voter_forgets_a_silent_leader() -> None:
     learner = core("bc", 1, id="a", learners="a")
     learner.receive(HeartbeatRequest(Term(1), Index(0), 1), node("b"), 101.0)
     assert learner.leader == node("b")
@@ -352,7 +352,7 @@ def test_a_late_wake_extends_the_quorum_check_only_once() -> None:
 
 
 def test_a_pre_vote_of_a_lower_term_is_answered_with_the_current_term() -> None:
-    """Without an answer the sender would never learn the term."""
+    """Otherwise the sender would never learn the term."""
     raft = core("abc", 5)
 
     raft.receive(PreVoteRequest(Term(3), Index(9), Term(2)), node("b"), 101.0)
@@ -363,7 +363,7 @@ def test_a_pre_vote_of_a_lower_term_is_answered_with_the_current_term() -> None:
 # Changes.
 
 
-def test_a_new_leader_refuses_changes_until_its_log_is_applied() -> None:
+def test_a_new_leader_rejects_changes_until_its_log_is_applied() -> None:
     """Ongaro, raft-dev, 10 July 2015: otherwise two majorities may not overlap."""
     raft = lead("abc", 1, 1)
     assert raft.change(add("d"), 100.0) == ProposalRejected("pending")
@@ -377,7 +377,7 @@ def test_a_new_leader_refuses_changes_until_its_log_is_applied() -> None:
     assert raft.configuration == configuration("abcd")
 
 
-def test_two_changes_at_once_are_refused_and_nothing_is_forwarded() -> None:
+def test_concurrent_changes_are_rejected_and_nothing_is_forwarded() -> None:
     network = Network("abc", others="d")
     network.elect("a")
 
@@ -386,7 +386,7 @@ def test_two_changes_at_once_are_refused_and_nothing_is_forwarded() -> None:
     assert network.change("a", remove="c") == ProposalRejected("pending")
 
 
-def test_a_new_leader_ends_the_joint_change_of_the_old_one() -> None:
+def test_a_new_leader_completes_the_joint_change_of_the_old_one() -> None:
     network = Network("abc", others="de")
     network.elect("a")
     network.change("a", add_voters="de", remove="c")
@@ -402,10 +402,10 @@ def test_a_new_leader_ends_the_joint_change_of_the_old_one() -> None:
     assert found in (configuration("abc"), configuration("abde"))
 
 
-# Appends and answers.
+# Appends and their responses.
 
 
-def test_a_late_append_does_not_cut_an_acknowledged_suffix() -> None:
+def test_a_late_append_does_not_truncate_an_acknowledged_suffix() -> None:
     """A bug of PySyncObj and async-raft."""
     raft = core("abc", 1, 1, 1, term=1)
 
@@ -447,7 +447,7 @@ def test_an_acknowledgement_beyond_the_leaders_log_is_ignored() -> None:
     assert follower(raft, "b").match == 0
 
 
-def test_a_repeated_answer_to_a_probe_does_not_move_next_below_match() -> None:
+def test_a_duplicate_probe_response_does_not_move_next_below_match() -> None:
     """etcd-io/raft#149."""
     raft = lead("abc", 1, 1, 1, 1)
     refusal = AppendResponse(raft.term, Index(4), True, Index(1), Term(1))
@@ -477,7 +477,7 @@ def test_replication_recovers_after_a_full_window_of_lost_messages() -> None:
     assert network["b"].machine == [b"0", b"1", b"2", b"3"]
 
 
-def test_proposals_of_one_turn_are_one_message_per_follower() -> None:
+def test_proposals_of_one_turn_are_batched_into_one_message_per_follower() -> None:
     raft = lead("abc")
     for name in "bc":
         acknowledge(raft, name, 1)
@@ -575,7 +575,7 @@ def test_an_acknowledgement_waits_for_every_write_before_it() -> None:
         assert raft.take().messages == [("b", AppendResponse(Term(1), Index(at)))]
 
 
-def test_an_answer_held_until_a_later_term_is_not_sent() -> None:
+def test_a_response_held_until_a_later_term_is_not_sent() -> None:
     """It would acknowledge entries that the later term's leader has replaced."""
     raft = core("abc")
     tokens = []
@@ -586,7 +586,7 @@ def test_an_answer_held_until_a_later_term_is_not_sent() -> None:
         assert effects.persist is not None
         tokens.append(effects.persist.token)
 
-    # Both batches were joined into one write.
+    # The two batches were coalesced into one write.
     for token in tokens:
         raft.receive(BatchPersisted(token), raft.id, 100.0)
 
@@ -614,7 +614,7 @@ def test_durability_reported_for_an_earlier_term_does_not_count() -> None:
         assert raft.log.stable == stable
 
 
-def test_a_new_commit_index_alone_is_neither_written_nor_answered() -> None:
+def test_a_new_commit_index_alone_is_neither_written_nor_acknowledged() -> None:
     raft = core("abc", 1, term=1)
     append = AppendRequest(Term(1), Index(1), Term(1), Index(1), ())
     raft.receive(append, node("b"), 100.0)

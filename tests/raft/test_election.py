@@ -1,4 +1,4 @@
-"""Election timeouts, and their extension for slow disks."""
+"""Election timeouts, and how slow disks extend them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.raft.network import E, core, entries, node
 
 
 def write(raft: Raft, index: int, *, now: float, took: float) -> None:
-    """Append one entry of the leader. It becomes durable `took` seconds later."""
+    """Append an entry from the leader that becomes durable `took` seconds later."""
     previous = (Index(index - 1), Term(index - 1 and 1))
     raft.receive(
         AppendRequest(Term(1), *previous, Index(0), entries(1, first=index)), node("b"), now
@@ -26,7 +26,7 @@ def write(raft: Raft, index: int, *, now: float, took: float) -> None:
 @pytest.mark.parametrize(
     ("voters", "role"), [("a", ElectionRole.LEADER), ("ab", ElectionRole.FOLLOWER)]
 )
-def test_a_restarted_member_leads_at_once_only_if_no_other_one_votes(
+def test_a_restarted_member_leads_immediately_only_if_no_other_one_votes(
     voters: str, role: ElectionRole
 ) -> None:
     raft = core(voters, term=3, grant_after=100.0 + E / 2)

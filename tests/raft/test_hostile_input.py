@@ -1,4 +1,4 @@
-"""Well-formed nonsense of other nodes neither stops a member of the group nor confuses it."""
+"""Well-formed but bogus messages neither crash nor confuse a Raft member."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Stranger:
         )
 
     def message(self, raft: Raft) -> Message | None:
-        """Return a message, or None if the decoder refuses it."""
+        """Return a message, or None if the decoder rejects it."""
         self.raft = raft
         self.previous = Index(self.nonsense.number(0, raft.log.last_index + 1))
         try:
@@ -106,7 +106,9 @@ def test_any_message_of_any_node_is_processed_without_an_exception(seed: int) ->
 
 @pytest.mark.seeds(10)
 @pytest.mark.parametrize("sender", ["x", "z"])
-def test_nonsense_of_a_learner_or_a_stranger_breaks_no_promise(seed: int, sender: str) -> None:
+def test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
+    seed: int, sender: str
+) -> None:
     """The network checks the invariants of the group after each step.
 
     The learner sends no snapshots: a member without a leader has to accept one from any node.
@@ -135,7 +137,7 @@ def test_nonsense_of_a_learner_or_a_stranger_breaks_no_promise(seed: int, sender
     assert leader is not None
     network.propose(leader.id, b"honest")
     network.advance(E)
-    # A learner that has acknowledged too much does not get these entries again.
+    # A learner that acknowledged too much isn't sent these entries again.
     assert all(network[name].machine[-1:] == [b"honest"] for name in "abc")
 
 
@@ -153,7 +155,7 @@ def test_the_group_elects_and_commits_after_a_message_with_the_highest_term() ->
     assert all(member.machine == [b"honest"] for member in network.running())
 
 
-def test_a_flood_of_rising_terms_does_not_separate_one_member_from_the_others() -> None:
+def test_a_flood_of_rising_terms_does_not_isolate_one_member_from_the_others() -> None:
     network = Network("abc", "x")
     network.elect("a")
     member = network["a"]
@@ -185,13 +187,13 @@ def test_a_stranger_cannot_replace_a_leader() -> None:
     assert follower(network["a"].core, "b").match == network["a"].core.log.last_index
 
 
-def test_a_proposal_that_fits_no_append_is_refused() -> None:
+def test_a_proposal_that_fits_no_append_is_rejected() -> None:
     with pytest.raises(RemoteProtocolError):
         decode_message(encode(ProposeRequest(Term(1), (bytes(4_000_000),))))
 
 
 def test_entries_of_an_unknown_leader_are_not_committed_before_its_configuration() -> None:
-    """A member that was away follows a leader that it does not know yet."""
+    """A member that was offline follows a leader that it doesn't know yet."""
     raft = core("abc", 1)
     added = encode(configuration("bcd"))
     unknown = (
@@ -206,7 +208,7 @@ def test_entries_of_an_unknown_leader_are_not_committed_before_its_configuration
 
 
 def test_only_a_voter_decides_what_is_committed() -> None:
-    """The member hears no leader, so it answers anyone."""
+    """The member has no current leader, so it responds to anyone."""
     raft = core("abc", 1, 1, learners="x", commit=1)
     messages = (
         HeartbeatRequest(Term(1), Index(2), 1),
@@ -218,8 +220,8 @@ def test_only_a_voter_decides_what_is_committed() -> None:
             assert raft.commit == committed
 
 
-def test_an_entry_of_the_far_future_is_not_appended() -> None:
-    """Log time never goes back, so all locks and events would expire for good."""
+def test_an_entry_from_the_far_future_is_not_appended() -> None:
+    """Log time never goes backward, so all locks and events would expire permanently."""
     raft = core("abc", 1)
     for time, last in (((1 << 62) - 1, 1), (1 << 51, 2)):
         entry = RaftEntry(Term(1), Index(2), time, EntryKind.EMPTY, b"")

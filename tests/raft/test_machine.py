@@ -1,4 +1,4 @@
-"""`TypedMachine`: the one conversion between typed commands and the bytes of the log."""
+"""`TypedMachine`: the single place where typed commands are converted to and from log bytes."""
 
 import re
 from pathlib import Path

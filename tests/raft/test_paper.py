@@ -1,4 +1,4 @@
-"""The guarantees of the paper and the dissertation, one test each.
+"""The guarantees of the Raft paper and dissertation, one test each.
 
 [P] Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
 (extended version, 2014); [D] Ongaro, "Consensus: Bridging Theory and Practice" (2014).
@@ -322,7 +322,7 @@ def test_leadership_is_handed_over_without_waiting_for_a_timeout() -> None:
     assert network["a"].core.leader == "b"
 
 
-def test_a_snapshot_brings_a_follower_that_is_too_far_behind() -> None:
+def test_a_snapshot_catches_up_a_follower_that_is_too_far_behind() -> None:
     """[P] §7: the leader must occasionally send snapshots to followers that lag behind."""
     network = Network("abc")
     network.elect("a")

@@ -20,7 +20,7 @@ def replicating(match: int = 4, *, window: int = 4) -> FollowerProgress:
 
 
 class AnswersInAnyOrder(RuleBasedStateMachine):
-    """Answers arrive in any order, late or more than once."""
+    """Responses arrive out of order, late or more than once."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -86,7 +86,7 @@ TestAnswersInAnyOrder = AnswersInAnyOrder.TestCase
 TestAnswersInAnyOrder.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
 
 
-def test_a_probe_waits_for_its_answer() -> None:
+def test_a_probe_waits_for_its_response() -> None:
     found = progress()
 
     found.sent(Index(5), 1, 10, Index(0))
@@ -95,7 +95,7 @@ def test_a_probe_waits_for_its_answer() -> None:
     assert found.next == 5
 
 
-def test_replication_sends_ahead_up_to_the_window() -> None:
+def test_replication_pipelines_up_to_the_window() -> None:
     found = replicating(window=2)
 
     found.sent(Index(5), 1, 10, Index(0))

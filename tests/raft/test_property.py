@@ -1,4 +1,4 @@
-"""Random schedules of messages, faults and changes keep all invariants of the group."""
+"""Random schedules of messages, faults and membership changes preserve all invariants."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Walk:
     """One random run: a group and a set of weighted steps, both derived from the seed.
 
     Args:
-        shrinking: Members are removed again and again, and then stay away for good.
+        shrinking: Whether members are repeatedly and permanently removed.
     """
 
     def __init__(self, seed: int, *, shrinking: bool = False) -> None:
@@ -42,7 +42,7 @@ class Walk:
         self.leaving: dict[NodeId, Index] = {}
         """Members that are never added again, with the index of the entry that removes them."""
         self.gone: set[NodeId] = set()
-        """Members that learned of their removal and stay away for good."""
+        """Members that have learned of their removal and never return."""
         steps: dict[Callable[[], None], int] = {
             self.deliver: self.random.choice([60, 150]),
             self.persist: self.random.choice([10, 60]),
@@ -138,7 +138,7 @@ class Walk:
             self.network.change(leader.id, **change)
 
     def remove(self) -> None:
-        """Remove one member for good, possibly the leader, and possibly replace it."""
+        """Permanently remove a member, possibly the leader, and possibly replace it."""
         leader = self.network.leader
         if leader is None:
             return
@@ -222,7 +222,7 @@ class Walk:
 
 @pytest.mark.parametrize("shrinking", [False, True])
 @pytest.mark.seeds(25)
-def test_a_random_run_keeps_every_invariant_and_recovers(seed: int, shrinking: bool) -> None:
+def test_a_random_run_preserves_every_invariant_and_recovers(seed: int, shrinking: bool) -> None:
     walk = Walk(seed, shrinking=shrinking)
 
     for _ in range(600):

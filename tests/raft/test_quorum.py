@@ -39,7 +39,7 @@ def test_an_empty_set_of_voters_agrees_to_everything() -> None:
 
 @given(voters=names, votes=votes)
 @settings(max_examples=100, deadline=None)
-def test_an_election_is_decided_once_no_further_answer_can_change_it(
+def test_an_election_is_decided_once_no_further_response_can_change_it(
     voters: tuple[NodeId, ...], votes: dict[NodeId, bool]
 ) -> None:
     silent = [voter for voter in voters if voter not in votes]

@@ -19,7 +19,7 @@ from microos.raft.reads import READS_MAX, LinearizableRead, ReadIndexQueue
 from tests.raft.network import E, Network, configuration, core, drain, entries, node
 
 
-def test_a_read_is_answered_after_a_majority_has_answered_its_round() -> None:
+def test_a_read_completes_after_a_majority_has_acknowledged_its_round() -> None:
     network = Network("abc")
     leader = network.elect("a")
 
@@ -70,7 +70,7 @@ def test_a_read_waits_until_the_leader_has_committed_an_entry_of_its_term() -> N
     assert [ready.index for ready in leader.reads] == [2]
 
 
-def test_a_single_voter_answers_in_the_same_turn() -> None:
+def test_a_single_voter_serves_a_read_in_the_same_turn() -> None:
     network = Network("a")
     network.elect("a")
 
@@ -79,8 +79,8 @@ def test_a_single_voter_answers_in_the_same_turn() -> None:
     assert network["a"].reads == [ReadReady(context, Index(1))]
 
 
-def test_a_replaced_leader_answers_no_reads() -> None:
-    """Even if it was paused and does not know that it was replaced."""
+def test_a_deposed_leader_serves_no_reads() -> None:
+    """Even if it was paused and doesn't know that it has been deposed."""
     network = Network("abc")
     old = network.elect("a")
     network.isolate("a")
@@ -96,7 +96,7 @@ def test_a_replaced_leader_answers_no_reads() -> None:
     assert old.dropped == [context]
 
 
-def test_an_answer_to_an_earlier_round_confirms_no_read() -> None:
+def test_a_response_to_an_earlier_round_confirms_no_read() -> None:
     """etcd#20418."""
     network = Network("abc")
     leader = network.elect("a")
@@ -127,7 +127,7 @@ def test_followers_and_learners_ask_the_leader() -> None:
         assert network[name].reads == [ReadReady(context, leader.core.commit)]
 
 
-def test_a_read_without_a_leader_is_dropped_at_once() -> None:
+def test_a_read_without_a_leader_is_dropped_immediately() -> None:
     network = Network("abc")
 
     context = network.read("b")
@@ -174,7 +174,7 @@ def test_a_read_during_a_leadership_transfer_is_dropped() -> None:
     assert leader.dropped == [context]
 
 
-def test_an_answer_from_before_a_restart_or_of_another_node_is_ignored() -> None:
+def test_a_response_from_before_a_restart_or_of_another_node_is_ignored() -> None:
     follower = core("abc", term=1)
     follower.receive(HeartbeatRequest(Term(1), Index(0), 0), node("b"), 100.1)
     drain(follower)
@@ -192,7 +192,7 @@ def test_an_answer_from_before_a_restart_or_of_another_node_is_ignored() -> None
 
 @given(st.lists(st.tuples(st.sampled_from("rroeab"), st.integers(0, 9)), max_size=60))
 @settings(max_examples=60, deadline=None)
-def test_no_read_is_answered_by_a_round_sent_before_it(steps: list[tuple[str, int]]) -> None:
+def test_no_read_is_confirmed_by_a_round_sent_before_it(steps: list[tuple[str, int]]) -> None:
     reads, group = ReadIndexQueue(random.Random(1).randrange(99)), configuration("abc")
     asked: dict[int, int] = {}
     for step, (kind, number) in enumerate(steps):

@@ -1,4 +1,4 @@
-"""Sessions apply retried commands once, and all replicas agree on their ends."""
+"""Sessions apply retried commands once, and all replicas agree on when they end."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_retried_command_gets_its_first_result() -> None:
     assert sessions.cached_result(session, 1) == b"first"
 
 
-def test_an_answered_command_is_refused_and_forgotten() -> None:
+def test_an_acknowledged_command_is_rejected_and_forgotten() -> None:
     sessions = SessionTable()
     session = opened(sessions, 1)
     assert sessions.admit(command(session, 1)) is None
@@ -77,7 +77,7 @@ def test_a_command_of_an_unknown_session_is_uncertain() -> None:
     assert (answer.error, answer.reason) == ("UncertainError", "session_expired")
 
 
-def test_the_number_of_unanswered_commands_is_limited() -> None:
+def test_the_number_of_unacknowledged_commands_is_limited() -> None:
     sessions = SessionTable()
     session = opened(sessions, 1)
     for sequence in range(1, limits.SESSION_WINDOW + 1):
@@ -124,7 +124,7 @@ def test_a_session_ends_only_once() -> None:
     assert sessions.snapshot() == ()
 
 
-def test_sessions_beyond_the_limit_are_refused() -> None:
+def test_sessions_beyond_the_limit_are_rejected() -> None:
     sessions = SessionTable()
     frozen = SessionTable()
     template = opened(frozen, 1)
@@ -156,7 +156,7 @@ def test_a_checkpoint_is_kept_until_it_is_cleared() -> None:
     assert sessions.checkpoint(CheckpointSession(SessionId(9), 1.0))[0] == CheckpointResult(False)
 
 
-def test_invalid_durations_are_refused() -> None:
+def test_invalid_durations_are_rejected() -> None:
     sessions = SessionTable()
     session = opened(sessions, 1)
 
@@ -170,7 +170,7 @@ def test_invalid_durations_are_refused() -> None:
         )
 
 
-def test_restored_sessions_equal_the_frozen_ones() -> None:
+def test_sessions_round_trip_through_a_snapshot() -> None:
     sessions, copy = SessionTable(), SessionTable()
     session = opened(sessions, 1)
     sessions.admit(command(session, 4, acknowledged=2))

@@ -1,4 +1,4 @@
-"""A store core without a driver: the test answers its requests."""
+"""A store core without a driver. The test responds to its requests."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def moved(*epochs: str) -> RingChanged:
 
 
 class Harness:
-    """One core, its unanswered requests and its results."""
+    """A core with its pending requests and results."""
 
     def __init__(
         self, me: str = "a", names: str = "abc", up: str | None = None, *, fast_path: bool = False
@@ -92,7 +92,7 @@ class Harness:
         self.core.check()
 
     def put(self, value: bytes | None = b"v", *, clocks: bool = True, **how: Any) -> int:
-        """Begin a write. Unless `clocks` is false, the owners answer with their clocks at once."""
+        """Start a write. Unless `clocks` is false, the owners return their clocks immediately."""
         options: dict[str, Any] = {"ttl_ms": 0, "consistency_one": False, "version": None, **how}
         deadline = self.now + options.pop("timeout", 2.0)
         number = self.core.put(self.slot, NAME, value, deadline=deadline, now=self.now, **options)
@@ -102,7 +102,7 @@ class Harness:
         return number
 
     def tell_clocks(self) -> None:
-        """Answer every request for a clock."""
+        """Respond to every pending clock request."""
         asked = [ask for ask in self.asks if asks_for_clock(ask)]
         self.asks = [ask for ask in self.asks if not asks_for_clock(ask)]
         revision = self.core.ring.revision
@@ -157,7 +157,7 @@ class Harness:
         return number
 
     def take(self, name: str) -> SendRingRequest:
-        """Remove and return the first unanswered request to a node."""
+        """Remove and return the first pending request to a node."""
         at = next(n for n, ask in enumerate(self.asks) if ask.owner.node_id == name)
         return self.asks.pop(at)
 

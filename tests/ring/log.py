@@ -1,4 +1,4 @@
-"""A ring state and its commands, for tests: letters name nodes, digits name boots."""
+"""A ring state and its commands. Letters name nodes and digits name boots."""
 
 from __future__ import annotations
 

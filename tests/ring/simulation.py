@@ -1,8 +1,8 @@
-"""A small simulated cluster of store cores: lost and late messages, crashes, splits, ring changes.
+"""A small simulated cluster of store cores with message loss, crashes, partitions and ring changes.
 
-The ring's log is one list. Each node applies it in order and with a delay. A node that is cut off
-from the majority does not apply it. The planner is the real one. `history` records the operations
-of users, and `judge` checks them.
+The ring's log is a single list, which each node applies in order and with a delay, unless it is
+partitioned from the majority. The planner is the real one. `history` records client operations, and
+`judge` checks them.
 """
 
 from __future__ import annotations
@@ -47,11 +47,10 @@ from tests.sim.workloads.store_history import KvOperation
 
 BUCKET = "b"
 LATE_MAX = 0.06
-"""A read may return a value this long after its expiry, because a value lives longer by its time in
-transit [s]."""
+"""Seconds after its expiry that a value may still be read, since transit time extends its life."""
 
 EARLY_MAX = 0.05
-"""A read may miss a value this long before its expiry [s]."""
+"""Seconds before its expiry that a read may miss a value."""
 
 SETTINGS = KvSettings(
     memory=1 << 24,
@@ -63,7 +62,7 @@ SETTINGS = KvSettings(
 
 
 class Operation(msgspec.Struct):
-    """An operation of a user and its outcome."""
+    """A client operation and its outcome."""
 
     kind: str
     key: bytes
@@ -71,14 +70,14 @@ class Operation(msgspec.Struct):
     condition: int | None
     begun: float
     left: int = 0
-    """Time to live [ms]; 0: no expiry."""
+    """The TTL in milliseconds, or 0 for no expiry."""
     deadline: float = inf
     one: bool = False
     ended: float = inf
     result: object = None
     """A version, an entry, None or an error. If `ended` is `inf`, the result is unknown."""
     cancel: Callable[[], None] = lambda: None
-    """Cancels the operation, like a cancelled task. It has no result then."""
+    """Cancels the operation, as if its task were cancelled, leaving it without a result."""
 
 
 class Node:
@@ -120,15 +119,15 @@ class Simulation:
         self.now = 0.0
         self.loss = 0.0 if calm else 0.02
         self.late = 0.02
-        """Share of the messages that arrive up to 2 s late."""
+        """The fraction of messages that arrive up to 2 s late."""
         self.history: list[Operation] = []
         self.nodes = [Node(self, n) for n in range(nodes)]
         self.states: list[RingState] = []
-        """The log: the state after each command that has changed it."""
+        """The log, as the state after each command that changed it."""
         self._moved: list[RingChanged] = []
         self._log(RingState())
         self.losses: dict[int, list[tuple[float, float]]] = {}
-        """By slot, the times in which so many of its owners had ended that writes were lost."""
+        """For each slot, the periods in which enough owners were down to lose writes."""
         self._losing: dict[int, float] = {}
         self.side = dict.fromkeys(range(nodes), 0)
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
@@ -151,7 +150,7 @@ class Simulation:
         self._record_losses()
 
     def _record_losses(self) -> None:
-        """Record which slots in use have lost as many owners as acknowledge a write."""
+        """Record which slots in use have lost a write quorum of their owners."""
         for slot in {slot_of(seed_of(BUCKET), o.key): None for o in self.history}:
             row = self.states[-1].current[slot]
             living = [o for o in row if self._lives(int(o.node_id, 16) - 1, o.boot)]
@@ -212,7 +211,7 @@ class Simulation:
         self.at(self.now + self.random.random(), self._gossip_members)
 
     def _gossip_members(self) -> None:
-        """Gossip: every node learns the living boots on its own side of a split."""
+        """Simulate gossip: every node learns the live boots on its side of a partition."""
         for number, node in enumerate(self.nodes):
             if node.core is not None:
                 boots = {
@@ -328,7 +327,7 @@ class Simulation:
     # The ring's log and its leader.
 
     def _apply(self, number: int, boot: int) -> None:
-        """Let a node apply the next command, or all remaining ones at once, as from a snapshot."""
+        """Apply a node's next command, or all remaining ones as if from a snapshot."""
         node = self.nodes[number]
         if not self._lives(number, boot):
             return
@@ -341,7 +340,7 @@ class Simulation:
         self.at(self.now + pause, lambda: self._apply(number, boot))
 
     def _lead(self) -> None:
-        """Run the planner on the present members, and apply its command."""
+        """Run the planner on the current members, and apply its command."""
         self.at(self.now + 0.1, self._lead)
         planner = self._planner
         planner.receive(self.states[-1], self.now)
@@ -377,7 +376,7 @@ class Simulation:
             node.participates,
         )
 
-    # Users.
+    # Clients.
 
     def do(
         self,
@@ -391,7 +390,7 @@ class Simulation:
         left: int = 0,
         timeout: float = 2.0,
     ) -> Operation | None:
-        """Begin an operation at a node; return None if the node is down."""
+        """Start an operation on a node, or return None if the node is down."""
         node = self.nodes[number]
         core = node.core
         if core is None:
@@ -443,8 +442,9 @@ class Simulation:
         return operation
 
     def leftovers(self) -> list[str]:
-        """Return the names of collections that still contain work; none some time after the last
-        operation."""
+        """Return the names of collections that still hold work. All should drain once operations
+        stop.
+        """
         core_names = ("_operations", "_outstanding", "_queues", "_handles", "_handovers")
         anti_entropy_names = (
             "_comparing",
@@ -502,11 +502,11 @@ Losses = Mapping[int, Sequence[tuple[float, float]]]
 
 
 def judge(history: list[Operation], losses: Losses | None = None) -> list[str]:
-    """Return the first operation of each key that contradicts linearizability.
+    """Return the first operation on each key that violates linearizability.
 
     Args:
         history: Operations with unique values.
-        losses: As in `Simulation.losses`: operations before a loss do not restrict those after it.
+        losses: See `Simulation.losses`. Operations before a loss don't constrain later ones.
     """
     wrong: list[str] = []
     for key in sorted({o.key for o in history}):

@@ -1,4 +1,4 @@
-"""Anti-entropy with answers by the test: filling, comparing, handing over and purging."""
+"""Anti-entropy with scripted responses: filling, comparing, handing over and purging."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ RATE = 256 * 1024
 
 @cache
 def ring_after(*epochs: str) -> Ring:
-    """Return the ring after some epochs; `.` settles the slots of the one before."""
+    """Return the ring after the given epochs; `.` settles the slots of the preceding one."""
     log = Log()
     for names in epochs:
         if names == ".":
@@ -112,7 +112,7 @@ class Harness:
         self.anti_entropy.check()
 
     def answer(self, answer: Any, kind: type[RingRequest] | None = None) -> Any:
-        """Answer the first request, or the first of a kind; return the request."""
+        """Respond to the first request, optionally of a given type, and return it."""
         at = next(n for n, ask in enumerate(self.asks) if kind is None or type(ask[2]) is kind)
         transfer, asked, request = self.asks.pop(at)
         transfer.on_response(asked, answer, self.now)
@@ -131,7 +131,7 @@ class Harness:
         assert self.replica.store.apply(slot, name, entry)
 
     def slot(self, *names: str, first: bool = True) -> int:
-        """Return a slot with these current owners; if `first`, names[0] is its first owner."""
+        """Return a slot with these current owners. With `first`, `names[0]` is its primary."""
         ring = self.replica.ring
         for slot in range(SLOTS):
             row = [o.node_id for o in ring.current(slot)]
@@ -194,7 +194,7 @@ def test_fill_does_not_wait_for_extra_sources_that_are_down() -> None:
     assert harness.replica.is_in_sync(slot)
 
 
-def test_copy_that_is_not_whole_is_no_source() -> None:
+def test_out_of_sync_replica_is_not_a_source() -> None:
     harness, slot = joining()
     harness.up = "abd"
     harness.wait(0.0)
@@ -218,7 +218,7 @@ def test_source_with_an_older_ring_does_not_count() -> None:
     assert harness.kinds()[-1] == ("CompareDigestsRequest", "b")
 
 
-def test_different_slot_is_listed_fetched_and_counted() -> None:
+def test_differing_slot_is_listed_fetched_and_counted() -> None:
     harness, slot = joining()
     harness.up = "abd"
     harness.wait(0.0)
@@ -243,7 +243,7 @@ def test_different_slot_is_listed_fetched_and_counted() -> None:
 
 
 def rejoining() -> tuple[Harness, int]:
-    """Return a harness of node d, a next owner of a slot of which it still has an old copy."""
+    """Return a harness for node d, a next owner of a slot of which it still has a stale replica."""
     harness = Harness("abcd", "abc", ".", me="d")
     for name, age in ((b"b\0gone", 50.0), (b"b\0old", 40.0), (b"b\0young", 1.0)):
         for each in range(SLOTS):
@@ -259,7 +259,7 @@ def rejoining() -> tuple[Harness, int]:
     return harness, slot
 
 
-def test_fill_drops_entries_up_to_the_floor_that_no_source_has() -> None:
+def test_fill_drops_entries_up_to_the_gc_watermark_that_no_source_has() -> None:
     harness, slot = rejoining()
     owner_versions = ((b"b\0old", harness.version(40.0)),)
     floor = harness.version(10.0)
@@ -275,7 +275,7 @@ def test_fill_drops_entries_up_to_the_floor_that_no_source_has() -> None:
     assert harness.replica.store.gc_watermark(slot) == floor
 
 
-def test_source_with_a_higher_floor_restarts_the_fill() -> None:
+def test_source_with_a_higher_gc_watermark_restarts_the_fill() -> None:
     harness, slot = rejoining()
     everything = tuple((n, version_of(e)) for n, e in harness.replica.store.entries(slot))
     higher = harness.version(10.0)
@@ -323,7 +323,7 @@ def test_fill_drops_nothing_if_a_source_has_equal_entries() -> None:
 
 
 def pulled(code: int, *, floor_rises: bool = False) -> list[bytes]:
-    """Return the names that node a has after it has pulled an old and a young entry from b."""
+    """Return the names on node a after it has pulled an old and a recent entry from b."""
     harness = Harness("abc")
     slot = harness.slot("a", "b", "c", first=False)
     harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
@@ -338,12 +338,12 @@ def pulled(code: int, *, floor_rises: bool = False) -> list[bytes]:
     return harness.replica.store.names(slot, b"", 9)
 
 
-def test_whole_copy_pulls_old_entries_only_from_a_whole_copy() -> None:
+def test_in_sync_replica_pulls_old_entries_only_from_an_in_sync_replica() -> None:
     assert pulled(ReplicaCode.OK) == [b"b\0old", b"b\0young"]
     assert pulled(ReplicaCode.UNSYNCED) == [b"b\0young"]
 
 
-def test_voting_copy_pulls_no_old_entry_from_an_unsynced_copy() -> None:
+def test_voting_replica_pulls_no_old_entry_from_an_unsynced_replica() -> None:
     harness = Harness("abc")
     harness.change_ring("abcd")
     ring, me = harness.replica.ring, owner("a")
@@ -362,12 +362,12 @@ def test_voting_copy_pulls_no_old_entry_from_an_unsynced_copy() -> None:
     assert harness.replica.store.names(slot, b"", 9) == []
 
 
-def test_answer_from_before_a_purge_restores_no_deleted_key() -> None:
+def test_response_from_before_a_purge_restores_no_deleted_key() -> None:
     assert pulled(ReplicaCode.OK, floor_rises=True) == [b"b\0young"]
 
 
 @pytest.mark.parametrize("lost", ["compare", "list", "fetch"])
-def test_request_without_an_answer_is_repeated(lost: str) -> None:
+def test_request_without_a_response_is_retried(lost: str) -> None:
     harness, slot = joining()
     harness.up = "ad"
     harness.wait(0.0)
@@ -446,7 +446,7 @@ def test_pages_are_fetched_no_faster_than_the_transfer_rate() -> None:
 # Comparing.
 
 
-def test_copies_are_compared_with_each_owner_in_turn() -> None:
+def test_replicas_are_compared_with_each_owner_in_turn() -> None:
     harness = Harness("abcd")
 
     seen = []
@@ -458,7 +458,7 @@ def test_copies_are_compared_with_each_owner_in_turn() -> None:
     assert seen == ["b", "c", "d", "b", "c", "d"]
 
 
-def test_no_second_comparison_before_the_first_is_answered() -> None:
+def test_no_second_comparison_before_the_first_completes() -> None:
     harness = Harness("ab")
     harness.wait(7.0)
     harness.wait(7.0)
@@ -470,7 +470,7 @@ def test_no_second_comparison_before_the_first_is_answered() -> None:
 
 
 def leaving() -> tuple[Harness, int]:
-    """Return a harness of node a, which is no owner any more, and a slot that it still stores."""
+    """Return a harness for node a, and a slot that it still stores but no longer owns."""
     harness = Harness("abcd")
     slot = harness.slot("a", "b", "c", first=False)
     for name, entry in (
@@ -510,8 +510,8 @@ def test_unowned_slot_is_handed_over_after_a_grace_period() -> None:
     assert asked in harness.replica.ring.current(slot)
 
 
-def test_hand_over_sends_only_newer_plain_entries_above_the_floor() -> None:
-    """Other keys may have been deleted since. Conditional writes are at a quorum already."""
+def test_hand_over_sends_only_newer_plain_entries_above_the_gc_watermark() -> None:
+    """Other keys may have been deleted since, and conditional writes are already on a quorum."""
     harness, slot = hand_over_begun()
 
     assert sorted(name for name, _, _ in harness.handed) == [
@@ -553,7 +553,7 @@ def test_expired_entry_is_handed_over_as_a_tombstone() -> None:
     assert is_tombstone(ending)
 
 
-def test_failed_hand_over_keeps_the_slot_and_is_repeated() -> None:
+def test_failed_hand_over_keeps_the_slot_and_is_retried() -> None:
     harness, slot = hand_over_begun()
     for n, (_, _, transfer) in enumerate(harness.handed):
         transfer.entry_written(n > 0, harness.now)
@@ -566,7 +566,7 @@ def test_failed_hand_over_keeps_the_slot_and_is_repeated() -> None:
     assert harness.replica.store.slots() == ()
 
 
-def test_no_hand_over_to_an_owner_whose_copy_is_not_whole() -> None:
+def test_no_hand_over_to_an_owner_whose_replica_is_out_of_sync() -> None:
     harness, slot = leaving()
     harness.asks.clear()
     harness.wait(10.1)
@@ -653,7 +653,7 @@ def test_tombstone_that_an_owner_may_lack_is_kept(code: int | None) -> None:
 
     assert sum(harness.replica.store.tombstones.values()) == 1
     assert harness.asks == []
-    # The purge is repeated.
+    # The purge is retried.
     harness.wait(PURGE_INTERVAL)
     assert [kind for kind, _ in harness.kinds()] == [
         "StoreTombstonesRequest",

@@ -1,4 +1,4 @@
-"""Entries: fields, the order of versions, expiry, and the time to live on the wire."""
+"""Entries: fields, version ordering, expiry, and the TTL on the wire."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_fields_round_trip(stamp: int, writer: int, end: int, flag: int, value: 
     assert version_to_int(version) == stamp << 64 | writer
 
 
-def test_writer_is_the_end_of_the_nodes_id() -> None:
+def test_writer_is_the_suffix_of_the_node_id() -> None:
     assert writer_of(NodeId("f" * 16 + "0123456789abcdef")) == 0x0123456789ABCDEF
 
 
@@ -104,7 +104,7 @@ def test_versions_compare_as_bytes_as_they_do_as_numbers(one: bytes, other: byte
 
 @given(entries, entries, entries)
 def test_is_newer_is_a_total_order(a: bytes, b: bytes, c: bytes) -> None:
-    """So copies that have received the same entries in any order have the same version."""
+    """This makes replicas converge on one version, whatever order they receive entries in."""
     assert is_newer(a, None)
     assert not is_newer(a, a)
     assert not (is_newer(a, b) and is_newer(b, a))
@@ -143,10 +143,10 @@ def test_expired_entry_becomes_a_tombstone_of_the_same_version(entry: bytes, now
     st.integers(0, 1 << 40),
     st.lists(st.tuples(st.integers(0, 1 << 40), st.integers(0, 2000)), max_size=5),
 )
-def test_time_to_live_survives_any_number_of_hops_between_clocks(
+def test_ttl_survives_any_number_of_hops_between_clocks(
     left: int, begun: int, hops: list[tuple[int, int]]
 ) -> None:
-    """Each hop stores the entry for a while, and the clocks differ by any amount."""
+    """Each hop stores the entry for a while, and the clocks differ arbitrarily."""
     entry = from_wire(pack_entry(version_bytes(1, 1), expiry=left, flags=0, value=b"v"), begun)
     clock, spent = begun, 0
     for other, stay in hops:
@@ -177,5 +177,5 @@ def test_expiry_is_limited_to_the_largest_value_of_the_field() -> None:
 @pytest.mark.parametrize(
     ("seconds", "left"), [(0.05, 50), (1e-9, 1), (1.0001, 1001), (3600.0, 3_600_000), (inf, 0)]
 )
-def test_time_to_live_is_rounded_up_to_a_millisecond(seconds: float, left: int) -> None:
+def test_ttl_is_rounded_up_to_a_millisecond(seconds: float, left: int) -> None:
     assert ttl_to_ms(seconds) == left

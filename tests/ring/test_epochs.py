@@ -1,4 +1,4 @@
-"""Ring epochs: chains of at most two rows, independent slots, and owners that are gone only on
+"""Ring epochs: replica sets of at most two rows, independent slots, and no removal without
 proof.
 """
 
@@ -51,7 +51,7 @@ def rows(names: str) -> list[ReplicaSet]:
 # Proposals.
 
 
-def test_first_epoch_is_settled_at_once() -> None:
+def test_first_epoch_is_settled_immediately() -> None:
     log = Log().propose("abcd")
 
     assert list(log.state.current) == rows("abcd")
@@ -154,7 +154,7 @@ def test_joint_slots_do_not_keep_older_epochs() -> None:
         (PauseRing("x" * 256), "RejectedError", "bad_request"),
     ],
 )
-def test_invalid_command_is_refused_and_changes_nothing(
+def test_invalid_command_is_rejected_and_changes_nothing(
     command: RingCommand, error: str, reason: str
 ) -> None:
     log = Log().propose("abcd")
@@ -164,7 +164,7 @@ def test_invalid_command_is_refused_and_changes_nothing(
     assert (denied.error, denied.reason) == (error, reason)
 
 
-def test_more_members_than_the_limit_are_refused() -> None:
+def test_more_members_than_the_limit_are_rejected() -> None:
     count = limits.RING_MEMBERS_MAX + 1
     many = tuple(RingMember(NodeId(f"{number:04}"), BootId(1)) for number in range(count))
 
@@ -173,7 +173,7 @@ def test_more_members_than_the_limit_are_refused() -> None:
     assert denied.error == "LimitError"
 
 
-# Gone owners.
+# Decommissioned owners.
 
 
 def test_older_boot_cannot_replace_a_newer_member() -> None:
@@ -195,7 +195,7 @@ def test_older_boot_cannot_replace_a_newer_owner_that_is_no_member() -> None:
     assert log.state.decommissioned == {owner("a", 2): DecommissionReason.BOOT}
 
 
-def test_member_that_left_is_gone_until_no_slot_refers_to_it() -> None:
+def test_member_that_left_is_decommissioned_until_no_slot_refers_to_it() -> None:
     log = Log().propose("abcd").propose("abc", gone=(owner("d"), owner("z")))
     assert log.state.decommissioned == {owner("d"): DecommissionReason.LEFT}
 
@@ -205,7 +205,7 @@ def test_member_that_left_is_gone_until_no_slot_refers_to_it() -> None:
     assert list(log.state.newest) == ["a", "b", "c"]
 
 
-def test_operator_can_declare_only_owners_gone() -> None:
+def test_operator_can_decommission_only_owners() -> None:
     log = Log().propose("abc")
 
     done = log.done(DecommissionOwners((owner("b"), owner("b", 2), owner("z"))))
@@ -218,7 +218,7 @@ def test_operator_can_declare_only_owners_gone() -> None:
     assert log.state.positions == (1,) * SLOTS
 
 
-def test_gone_owner_cannot_be_a_member_of_the_next_epoch() -> None:
+def test_decommissioned_owner_cannot_be_a_member_of_the_next_epoch() -> None:
     log = Log().propose("abc")
     log.done(DecommissionOwners((owner("b"),)))
 
@@ -257,7 +257,7 @@ def test_settle_skips_slots_that_are_not_joint_or_have_changed() -> None:
     assert log.state.revision == 4
 
 
-def test_lossy_settle_names_what_is_lost() -> None:
+def test_lossy_settle_reports_what_is_lost() -> None:
     log = Log().propose("abc").propose("c", gone=(owner("a"), owner("b")))
     slot = log.state.joint()[0]
 
@@ -269,7 +269,7 @@ def test_lossy_settle_names_what_is_lost() -> None:
 # Pausing.
 
 
-def test_paused_ring_settles_slots_and_refuses_proposals() -> None:
+def test_paused_ring_settles_slots_and_rejects_proposals() -> None:
     log = Log().propose("abcd").propose("abcde")
     log.done(PauseRing("operator"))
     revision = log.state.revision
@@ -290,7 +290,7 @@ def test_paused_ring_settles_slots_and_refuses_proposals() -> None:
 
 @dataclass
 class Model:
-    """A plain model of the rules, slot by slot."""
+    """A reference model of the rules, slot by slot."""
 
     number: int = 0
     boots: dict[NodeId, int] = field(default_factory=dict)
@@ -374,8 +374,7 @@ def test_random_commands_agree_with_the_model(
                 case _:
                     pass
 
-        # Two nodes with the same log have equal states and equal bytes. Equal bytes mean equal
-        # states.
+        # Two nodes with the same log have equal states and equal encodings, and vice versa.
         assert twin == state == decode_state(encode_state(state))
         assert encode_state(twin) == encode_state(state)
         assert seen.setdefault(encode_state(state), state) == state
@@ -392,7 +391,7 @@ def test_random_commands_agree_with_the_model(
 
 @given(steps)
 @settings(max_examples=40, deadline=None)
-def test_living_boot_is_never_proven_dead(steps: list[tuple[str, object, object]]) -> None:
+def test_live_boot_is_never_proven_dead(steps: list[tuple[str, object, object]]) -> None:
     log = Log()
     highest: dict[NodeId, int] = {}
     for step in steps:
@@ -431,7 +430,7 @@ def test_states_that_differ_in_anything_differ_in_their_bytes() -> None:
 
 
 @pytest.mark.parametrize("field", [4, 5, 6])
-def test_state_with_too_few_slots_is_refused(field: int) -> None:
+def test_state_with_too_few_slots_is_rejected(field: int) -> None:
     parts = msgspec.msgpack.decode(encode_state(Log().propose("abcd").state))
     parts[field] = parts[field][: len(parts[field]) // 2]
 
@@ -445,7 +444,7 @@ FROZEN = encode_state(LAST)
 
 @given(st.data())
 @settings(max_examples=60, deadline=None)
-def test_damaged_bytes_are_a_protocol_error_or_another_state(data: st.DataObject) -> None:
+def test_corrupt_bytes_are_a_protocol_error_or_another_state(data: st.DataObject) -> None:
     whole = bytearray(FROZEN)
     at = data.draw(st.integers(0, 200) | st.integers(0, len(whole) - 1))
     whole[at] ^= data.draw(st.integers(1, 255))

@@ -37,7 +37,7 @@ from tests.ring.log import owner
 
 
 def owner_with(data: bytes | None = None, names: str = "abc") -> Harness:
-    """Return an owner of the slot whose copy has `data` under the name."""
+    """Return an owner of the slot whose replica stores `data` under the name."""
     harness = Harness(names=names, fast_path=True)
     if data is not None:
         harness.core.replica.store.apply(harness.slot, NAME, data)
@@ -45,14 +45,14 @@ def owner_with(data: bytes | None = None, names: str = "abc") -> Harness:
 
 
 def non_owner() -> Harness:
-    """Return a node that is no owner of the slot."""
+    """Return a node that doesn't own the slot."""
     harness = Harness(me="d", names="abcd", fast_path=True)
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     return harness
 
 
 def answer_read(harness: Harness, *entries: bytes | None, revision: int | None = None) -> None:
-    """Answer the first read request with these entries."""
+    """Respond to the first read request with these entries."""
     ask = harness.asks.pop(0)
     assert isinstance(ask.request, MultiReadRequest)
     known = harness.core.ring.revision if revision is None else revision
@@ -64,7 +64,7 @@ def answer_read(harness: Harness, *entries: bytes | None, revision: int | None =
 
 
 def answer_write(harness: Harness, *codes: int, revision: int | None = None) -> None:
-    """Answer the first write request."""
+    """Respond to the first write request."""
     ask = harness.asks.pop(0)
     assert isinstance(ask.request, MultiWriteRequest)
     known = harness.core.ring.revision if revision is None else revision
@@ -78,7 +78,7 @@ def kinds(harness: Harness) -> list[str]:
 # Reads.
 
 
-def test_reads_ask_owners_in_the_region_of_this_node_if_these_are_enough() -> None:
+def test_reads_stay_in_the_local_region_if_it_has_enough_owners() -> None:
     harness = non_owner()
     near, other, far = (str(each.node_id) for each in harness.order(harness.slot))
 
@@ -100,7 +100,9 @@ def test_reads_ask_owners_in_the_region_of_this_node_if_these_are_enough() -> No
     [None, entry(5), entry(5, b"", flags=TOMBSTONE), entry(5, flags=CONDITIONAL)],
     ids=["nothing", "value", "tombstone", "conditional"],
 )
-def test_read_at_an_owner_ends_when_another_owner_has_the_same_version(data: bytes | None) -> None:
+def test_read_at_an_owner_completes_when_another_owner_has_the_same_version(
+    data: bytes | None,
+) -> None:
     harness = owner_with(data)
 
     number = harness.get()
@@ -113,14 +115,14 @@ def test_read_at_an_owner_ends_when_another_owner_has_the_same_version(data: byt
     assert harness.core.in_flight == 0
 
 
-def test_read_elsewhere_asks_one_owner_for_the_entry_and_one_for_its_version() -> None:
+def test_read_at_a_non_owner_asks_one_owner_for_the_entry_and_one_for_its_version() -> None:
     harness = non_owner()
 
     number = harness.get()
     requests = [ask.request for ask in harness.asks if isinstance(ask.request, MultiReadRequest)]
     assert sorted(request.entries for request in requests) == [0, 1]
     assert len({ask.owner for ask in harness.asks}) == 2
-    harness.asks.reverse()  # The order of answers must not matter.
+    harness.asks.reverse()  # The order of responses must not matter.
     answer_read(harness, entry(5))
     assert harness.done == {}
     answer_read(harness, entry(5))
@@ -128,7 +130,7 @@ def test_read_elsewhere_asks_one_owner_for_the_entry_and_one_for_its_version() -
     assert harness.done == {number: entry(5)}
 
 
-def test_read_elsewhere_at_level_one_asks_one_owner() -> None:
+def test_read_at_a_non_owner_at_level_one_asks_one_owner() -> None:
     harness = non_owner()
 
     number = harness.get(one=True)
@@ -148,7 +150,7 @@ def test_read_at_level_one_or_at_the_only_owner_sends_no_request() -> None:
     assert harness.asks == alone.asks == []
 
 
-def test_many_keys_are_read_with_two_requests_and_undecided_if_copies_differ() -> None:
+def test_many_keys_are_read_with_two_requests_and_undecided_if_replicas_differ() -> None:
     harness = non_owner()
     core, here = harness.core, next(s for s in range(SLOTS) if owner("d") in harness.order(s))
     agreed, newer, missing, long, own = (b"b\0%d" % number for number in range(5))
@@ -195,7 +197,7 @@ def test_reads_of_one_turn_are_batched_and_spread_over_the_owners() -> None:
     assert harness.done == dict.fromkeys(numbers, entry(5))
 
 
-def test_reads_beyond_one_page_of_the_answer_fall_back() -> None:
+def test_reads_beyond_one_page_of_the_response_fall_back() -> None:
     harness = non_owner()
     numbers = [
         harness.core.get(
@@ -272,7 +274,9 @@ def answers_after_the_slot_changed(harness: Harness) -> None:
         answers_after_the_slot_changed,
     ],
 )
-def test_read_in_doubt_falls_back_and_compares_entries(happens: Callable[[Harness], None]) -> None:
+def test_inconclusive_read_falls_back_and_compares_entries(
+    happens: Callable[[Harness], None],
+) -> None:
     harness = owner_with(entry(5))
     harness.get()
 
@@ -285,7 +289,7 @@ def test_read_in_doubt_falls_back_and_compares_entries(happens: Callable[[Harnes
 
 
 @pytest.mark.parametrize("entry_first", [True, False])
-def test_read_elsewhere_falls_back_if_the_owners_differ(entry_first: bool) -> None:
+def test_read_at_a_non_owner_falls_back_if_the_owners_differ(entry_first: bool) -> None:
     harness = non_owner()
     harness.get()
     harness.asks.sort(key=lambda ask: bool(ask.request.entries) is not entry_first)  # type: ignore[attr-defined]
@@ -311,7 +315,7 @@ def test_read_falls_back_if_the_value_expires_during_it() -> None:
     assert kinds(harness) == ["KeyReadRequest"]
 
 
-def test_late_read_asks_another_owner_and_the_first_answer_ends_it() -> None:
+def test_slow_read_is_hedged_and_the_first_response_completes_it() -> None:
     harness = owner_with(entry(5))
     number = harness.get()
     [first] = harness.asks
@@ -351,7 +355,7 @@ def test_hedge_delay_adapts_to_the_usual_latency() -> None:
     assert harness.core.reads.response_timeout < 1.0
 
 
-def test_late_answer_does_not_end_a_read_twice() -> None:
+def test_late_response_does_not_complete_a_read_twice() -> None:
     harness = owner_with(entry(5))
     number = harness.get()
     [first] = harness.asks
@@ -370,7 +374,7 @@ def test_late_answer_does_not_end_a_read_twice() -> None:
 # Writes.
 
 
-def test_write_at_an_owner_is_stored_here_and_ends_with_the_first_answer() -> None:
+def test_write_at_an_owner_is_stored_locally_and_completes_with_the_first_response() -> None:
     harness = owner_with()
 
     number = harness.put()
@@ -385,7 +389,7 @@ def test_write_at_an_owner_is_stored_here_and_ends_with_the_first_answer() -> No
     assert harness.core.in_flight == 0
 
 
-def test_write_elsewhere_needs_two_acknowledgements_or_one_at_level_one() -> None:
+def test_write_at_a_non_owner_needs_two_acknowledgements_or_one_at_level_one() -> None:
     harness = non_owner()
 
     number, one = harness.put(), harness.put(consistency_one=True)
@@ -399,7 +403,7 @@ def test_write_elsewhere_needs_two_acknowledgements_or_one_at_level_one() -> Non
     assert [*harness.done] == [number, one]
 
 
-def test_write_at_level_one_at_an_owner_ends_at_once_and_is_sent_to_all() -> None:
+def test_write_at_level_one_at_an_owner_completes_immediately_and_is_sent_to_all() -> None:
     harness = owner_with()
 
     number = harness.put(consistency_one=True)
@@ -437,7 +441,7 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
     assert sent[-1] == [limits.KV_PAGE_BYTES * 2]
 
 
-def test_write_gets_its_clocks_with_answers_to_other_writes() -> None:
+def test_write_gets_its_clocks_with_responses_to_other_writes() -> None:
     harness = owner_with()
     first = harness.put(clocks=False)
     assert [
@@ -459,7 +463,7 @@ def test_write_gets_its_clocks_with_answers_to_other_writes() -> None:
 
     answer_write(
         harness
-    )  # The clock of b: sends the first write, and asks for clocks for the second.
+    )  # b's clock releases the first write and triggers a clock request for the second.
 
     sent = [ask.request for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)][1:]
     assert [len(request.entries) for request in sent] == [1, 1]
@@ -488,7 +492,7 @@ def test_clock_of_an_owner_that_may_lack_a_write_does_not_count(code: int) -> No
     assert not {"KeyWriteRequest", "MultiWriteRequest"} & {*kinds(harness)}
 
 
-def test_write_ends_if_its_owners_go_down_after_sending_their_clocks() -> None:
+def test_write_finishes_if_its_owners_go_down_after_sending_their_clocks() -> None:
     harness = owner_with()
     number = harness.put(clocks=False)
     harness.up("a")
@@ -509,7 +513,7 @@ def test_newer_version_at_an_owner_acknowledges_a_write() -> None:
 
 
 @pytest.mark.parametrize("code", [ReplicaCode.NEWER_SLOT, ReplicaCode.FULL])
-def test_refused_write_falls_back_with_the_same_version(code: int) -> None:
+def test_rejected_write_falls_back_with_the_same_version(code: int) -> None:
     harness = owner_with()
     harness.put()
     first = harness.asks[0].request
@@ -551,7 +555,7 @@ def test_write_falls_back_if_its_slot_has_changed() -> None:
     assert "KeyWriteRequest" in kinds(harness)
 
 
-def test_write_without_acknowledgements_is_repeated_and_then_uncertain() -> None:
+def test_write_without_acknowledgements_is_retried_and_then_uncertain() -> None:
     harness = non_owner()
     number = harness.put()
     asked = [*harness.asks]
@@ -590,7 +594,7 @@ def test_value_that_expires_before_a_retry_is_sent_as_a_tombstone() -> None:
     assert all(is_tombstone(request.entry) for request in again)
 
 
-# Both.
+# Reads and writes.
 
 
 def test_owner_that_is_down_is_not_asked() -> None:
@@ -607,7 +611,7 @@ def test_owner_that_is_down_is_not_asked() -> None:
     assert isinstance(harness.done[harness.put()], NoQuorumError)
 
 
-def test_no_fast_path_for_a_joint_slot_or_a_copy_that_is_not_whole() -> None:
+def test_no_fast_path_for_a_joint_slot_or_a_replica_that_is_out_of_sync() -> None:
     harness = owner_with(entry(5))
     harness.propose("abd")
     harness.get()
@@ -623,7 +627,7 @@ def test_no_fast_path_for_a_joint_slot_or_a_copy_that_is_not_whole() -> None:
 
 @pytest.mark.parametrize("kind", ["get", "put"])
 def test_batch_collected_before_the_slot_changed_falls_back(kind: str) -> None:
-    """Both owners that are asked agree. In the new ring, they may be no quorum."""
+    """The two queried owners agree, but they may not be a quorum in the new ring."""
     harness = owner_with(entry(5))
     harness.up("abcde")
     core, deadline = harness.core, harness.now + 2.0
@@ -679,7 +683,7 @@ def test_cancelled_operation_is_forgotten(kind: str) -> None:
 # The owner's side.
 
 
-def test_heads_are_returned_only_where_the_copy_has_a_vote() -> None:
+def test_heads_are_returned_only_where_the_replica_has_a_vote() -> None:
     harness = owner_with(entry(5))
     names = ((harness.slot, NAME), (harness.slot, b"b\0other"))
     replica, revision = harness.core.replica, harness.core.ring.revision

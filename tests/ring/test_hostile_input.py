@@ -1,4 +1,4 @@
-"""Well-formed nonsense of other nodes neither stops a store core nor makes keys unusable."""
+"""Well-formed but bogus messages neither crash a store core nor make keys unusable."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.sim.fuzzer import MessageFuzzer, store_fields
 
 
 @pytest.mark.seeds(30)
-def test_no_request_or_answer_stops_the_core(seed: int) -> None:
+def test_no_request_or_response_crashes_the_core(seed: int) -> None:
     """Afterwards, honest owners can still write and read each key."""
     rng = random.Random(seed)
     harness = Harness(fast_path=rng.random() < 0.5)
@@ -82,7 +82,7 @@ def test_no_request_or_answer_stops_the_core(seed: int) -> None:
 
 
 def _use(rng: random.Random, harness: Harness) -> None:
-    """Begin an operation of a user."""
+    """Start a client operation."""
     try:
         match rng.randrange(5):
             case 0:
@@ -99,7 +99,7 @@ def _use(rng: random.Random, harness: Harness) -> None:
         pass
 
 
-def test_a_version_above_the_clock_of_its_sender_is_refused() -> None:
+def test_a_version_above_the_clock_of_its_sender_is_rejected() -> None:
     harness = Harness()
     invented = pack_entry(b"\xff" * 16, expiry=0, flags=0, value=b"v")
     request = MultiWriteRequest(
@@ -121,7 +121,7 @@ def test_clocks_that_one_message_has_advanced_to_the_maximum_still_follow_each_o
     assert one.peek(5.0) < (1 << 63) - (1 << 60)
 
 
-def test_a_flood_of_rising_stamps_does_not_separate_the_clocks() -> None:
+def test_a_flood_of_rising_stamps_does_not_make_the_clocks_diverge() -> None:
     one, two = VersionClock(2e9, 0.0), VersionClock(2e9, 0.1)
     for number in range(10_000):
         with suppress(RemoteProtocolError):
@@ -134,7 +134,7 @@ def test_a_flood_of_rising_stamps_does_not_separate_the_clocks() -> None:
 
 
 @pytest.mark.parametrize("kind", ["entries", "empty", "repeated"])
-def test_a_repair_ends_after_an_answer_that_breaks_the_protocol(kind: str) -> None:
+def test_a_repair_ends_after_a_response_that_violates_the_protocol(kind: str) -> None:
     harness = Harness()
     core, slot = harness.core, harness.slot
     core.anti_entropy.pull_different(owner("b"), [slot])

@@ -1,4 +1,4 @@
-"""How a coordinator handles an owner that refuses a value because its key may have been deleted."""
+"""How a coordinator handles an owner that rejects a value whose key may have been deleted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from microos.ring.messages import PaxosPrepare, ReplicaCode
 from tests.ring.harness import Harness, entry
 
 
-def test_repair_refused_as_too_old_is_decided_by_a_ballot() -> None:
+def test_repair_rejected_as_too_old_is_decided_by_a_ballot() -> None:
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, b"b\0k", entry(5))
     number = harness.get()
@@ -24,7 +24,7 @@ def test_repair_refused_as_too_old_is_decided_by_a_ballot() -> None:
 
 
 @pytest.mark.parametrize("refusals", [2, 3])
-def test_write_repeated_after_its_key_may_have_been_deleted_is_uncertain(refusals: int) -> None:
+def test_write_retried_after_its_key_may_have_been_deleted_is_uncertain(refusals: int) -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(1024) if "d" not in [o.node_id for o in harness.order(s)])
     version = int.from_bytes(version_bytes(5, 1), "big")

@@ -1,4 +1,4 @@
-"""The memory for short-lived keys depends on the live ones, not on how long they are written."""
+"""Memory use for short-lived keys depends on the live keys, not on how long the load has run."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from tests.ring.log import Log, owner
 
 NAMES = "abc"
 STEP = 0.5
-"""Time between two bursts of writes [s]."""
+"""Seconds between bursts of writes."""
 
 SCALE = 800
-"""The rate and the memory are this much smaller than in the requirement: 2,000 keys per second
-within the default memory. So an hour takes seconds of CPU. Times are not scaled."""
+"""The factor by which rate and memory are scaled down from the requirement (2,000 keys per second
+within the default memory), so that an hour takes seconds of CPU time. Durations aren't scaled.
+"""
 
 
 class Group:
-    """Three owners of all keys. Messages arrive at once."""
+    """Three owners of all keys, with instant message delivery."""
 
     def __init__(self, memory: int) -> None:
-        # Copies are equal here, and comparisons would take half the time.
+        # The replicas are identical here, and comparing them would take half the run time.
         settings = KvSettings(memory=memory, compare_interval=60.0)
         state = Log().propose(NAMES).state
         self.now = 0.0
@@ -78,7 +79,7 @@ class Group:
 @pytest.mark.slow
 @pytest.mark.system
 def test_hour_of_short_lived_keys_fits_into_the_default_memory() -> None:
-    """Half of the keys expire after a second, and half are deleted at once."""
+    """Half of the keys expire after a second, and half are deleted immediately."""
     group = Group(KvSettings().memory // SCALE)
     number, largest = 0, 0
     while group.now < 3600.0:

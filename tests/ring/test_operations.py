@@ -1,6 +1,4 @@
-"""Operations of one core, with answers by the test: the requests sent and the effect of each
-answer.
-"""
+"""Operations of one core with scripted responses: what it sends, and how it reacts to each one."""
 
 from __future__ import annotations
 
@@ -55,7 +53,7 @@ FUTURE = 1 << 62
 # Plain writes.
 
 
-def test_write_goes_to_all_owners_and_is_done_at_two_of_three() -> None:
+def test_write_goes_to_all_owners_and_completes_at_two_of_three() -> None:
     harness = Harness()
 
     number = harness.put()
@@ -67,7 +65,7 @@ def test_write_goes_to_all_owners_and_is_done_at_two_of_three() -> None:
     assert harness.done == {number: version_to_int(version_of(kept))}
 
 
-def test_write_at_level_one_ends_with_this_nodes_copy_and_goes_to_all() -> None:
+def test_write_at_level_one_completes_with_the_local_replica_and_goes_to_all() -> None:
     harness = Harness()
 
     number = harness.put(consistency_one=True)
@@ -82,7 +80,7 @@ def test_write_learns_the_clocks_of_a_quorum_before_it_chooses_its_version() -> 
 
     assert all(asks_for_clock(ask) for ask in harness.asks)
     harness.tell(harness.take("b"), ReplicaResponse(ReplicaCode.UNSYNCED, 1, FUTURE + 10))
-    assert all(asks_for_clock(ask) for ask in harness.asks), "an incomplete copy does not count"
+    assert all(asks_for_clock(ask) for ask in harness.asks), "an out-of-sync replica does not count"
     harness.tell(
         harness.take("c"), ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, FUTURE)
     )
@@ -126,7 +124,7 @@ def test_with_too_few_owners_up_nothing_is_sent() -> None:
     assert harness.asks == []
 
 
-def test_error_names_the_dead_owners_and_the_command_that_gives_them_up() -> None:
+def test_error_names_the_dead_owners_and_the_command_that_removes_them() -> None:
     harness = Harness(me="a", names="abc", up="a")
 
     error = harness.done[harness.put()]
@@ -151,7 +149,7 @@ def test_unacknowledged_write_is_uncertain_and_reports_its_version() -> None:
     assert error.facts == {"acks": 1, "version": version_to_int(version_of(request.entry))}
 
 
-def test_write_that_all_owners_refused_after_a_restart_had_no_effect() -> None:
+def test_write_that_all_owners_rejected_after_a_restart_had_no_effect() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.put(consistency_one=True)
@@ -165,7 +163,7 @@ def test_write_that_all_owners_refused_after_a_restart_had_no_effect() -> None:
 
 @pytest.mark.parametrize("end", ["deadline", "down"])
 def test_write_stored_by_an_owner_of_a_changed_slot_is_uncertain(end: str) -> None:
-    """The owner answers that the slot has changed, but it has stored the write."""
+    """The owner responds that the slot has changed, but it has stored the write."""
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.put()
@@ -182,7 +180,7 @@ def test_write_stored_by_an_owner_of_a_changed_slot_is_uncertain(end: str) -> No
     assert isinstance(harness.done[number], UncertainError)
 
 
-def test_owner_without_an_answer_is_asked_again_while_it_is_up() -> None:
+def test_unresponsive_owner_is_retried_while_it_is_up() -> None:
     harness = Harness()
     number = harness.put()
     harness.silent("b", sent=False)
@@ -196,7 +194,7 @@ def test_owner_without_an_answer_is_asked_again_while_it_is_up() -> None:
     assert isinstance(harness.done[number], int)
 
 
-def test_retry_has_a_shorter_time_to_live() -> None:
+def test_retry_has_a_shorter_ttl() -> None:
     harness = Harness()
     harness.put(ttl_ms=1000)
     first = harness.asks[0].request
@@ -241,7 +239,7 @@ def test_slow_read_asks_the_other_owners() -> None:
     assert harness.asked == ["b", "c"]
 
 
-def test_read_repairs_different_copies_before_it_ends() -> None:
+def test_read_repairs_differing_replicas_before_it_completes() -> None:
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, NAME, entry(5))
     number = harness.get()
@@ -249,12 +247,12 @@ def test_read_repairs_different_copies_before_it_ends() -> None:
 
     harness.answer(ask.owner.node_id, entry=entry(7))
 
-    # This node's copy was older. With the repair, two owners have the newest entry.
+    # The local replica was stale. After read repair, two owners have the newest entry.
     assert harness.done == {number: entry(7)}
     assert harness.core.replica.store.get(harness.slot, NAME, 0) == entry(7)
 
 
-def test_value_that_has_expired_at_one_owner_expires_at_a_quorum_before_the_answer() -> None:
+def test_value_that_has_expired_at_one_owner_expires_at_a_quorum_before_the_response() -> None:
     """Otherwise the next read could ask the other owners and find the value again."""
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, NAME, tombstone(version_bytes(5, 1)))
@@ -271,7 +269,7 @@ def test_value_that_has_expired_at_one_owner_expires_at_a_quorum_before_the_answ
     assert [*harness.done] == [number]
 
 
-def test_write_is_above_a_version_that_a_user_has_repeated_here() -> None:
+def test_write_is_above_a_version_that_a_client_has_repeated_locally() -> None:
     harness = Harness(names="a")
     repeated = Version(FUTURE << 64 | 1)
     harness.put(version=repeated)
@@ -282,8 +280,8 @@ def test_write_is_above_a_version_that_a_user_has_repeated_here() -> None:
     assert later > repeated
 
 
-def test_repair_refused_for_a_promise_is_finally_decided_by_a_ballot() -> None:
-    """If a coordinator dies between promise and accept, a read must not wait for it for ever."""
+def test_repair_rejected_for_a_promise_is_finally_decided_by_a_ballot() -> None:
+    """If a coordinator dies between promise and accept, a read must not wait for it forever."""
     harness = Harness()
     atomic = entry(5, flags=CONDITIONAL)
     harness.core.replica.store.apply(harness.slot, NAME, atomic)
@@ -320,7 +318,9 @@ def test_repair_refused_for_a_promise_is_finally_decided_by_a_ballot() -> None:
 
 
 def test_read_does_not_return_a_conditional_write_that_a_newer_one_has_replaced() -> None:
-    """Found by world moving/14: the newer write was decided over no value, and both were read."""
+    """Found by simulation run moving/14: the newer write was decided over no value, and both were
+    read.
+    """
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, NAME, entry(5, flags=CONDITIONAL))
     number = harness.get()
@@ -337,7 +337,7 @@ def test_read_does_not_return_a_conditional_write_that_a_newer_one_has_replaced(
     assert harness.done[number] == newer
 
 
-def test_copy_that_is_not_whole_has_no_vote_and_is_asked_again() -> None:
+def test_out_of_sync_replica_has_no_vote_and_is_asked_again() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
@@ -347,7 +347,7 @@ def test_copy_that_is_not_whole_has_no_vote_and_is_asked_again() -> None:
     harness.answer(second, entry=entry(5))
     assert harness.done == {}
 
-    # The third owner is gone. A quorum needs the first, once its copy is whole.
+    # The third owner is down, so a quorum needs the first one once its replica is in sync.
     harness.up("".join(sorted({*"abcd"} - {third})))
     harness.silent(third)
     assert harness.done == {}
@@ -357,8 +357,8 @@ def test_copy_that_is_not_whole_has_no_vote_and_is_asked_again() -> None:
     assert harness.done == {number: entry(5)}
 
 
-def test_entries_only_on_a_copy_that_is_not_whole_are_ignored() -> None:
-    """The key may have been deleted, and its tombstone purged, while the copy was away."""
+def test_entries_only_on_an_out_of_sync_replica_are_ignored() -> None:
+    """The key may have been deleted and its tombstone purged while the replica was offline."""
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
@@ -376,7 +376,7 @@ def test_entries_only_on_a_copy_that_is_not_whole_are_ignored() -> None:
     assert isinstance(harness.done[number], int)
 
 
-def test_read_at_level_one_uses_an_unsynced_copy_at_its_deadline() -> None:
+def test_read_at_level_one_uses_an_unsynced_replica_at_its_deadline() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get(one=True)
@@ -387,7 +387,7 @@ def test_read_at_level_one_uses_an_unsynced_copy_at_its_deadline() -> None:
     assert harness.done == {number: entry(5)}
 
 
-def test_read_at_level_one_uses_an_unsynced_copy_if_the_others_fail() -> None:
+def test_read_at_level_one_uses_an_unsynced_replica_if_the_others_fail() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get(one=True)
@@ -487,7 +487,7 @@ def test_conditional_writes_of_one_key_are_queued() -> None:
     assert isinstance(harness.done[second], ConflictError)
 
 
-def test_queue_of_any_length_ends_when_the_owners_are_gone() -> None:
+def test_queue_of_any_length_drains_when_the_owners_are_gone() -> None:
     harness = Harness()
     numbers = [harness.write_if() for _ in range(500)]
 
@@ -499,7 +499,7 @@ def test_queue_of_any_length_ends_when_the_owners_are_gone() -> None:
     assert all(isinstance(harness.done[number], NoQuorumError) for number in numbers)
 
 
-def test_cancelling_the_first_in_the_queue_begins_the_next() -> None:
+def test_cancelling_the_first_in_the_queue_starts_the_next() -> None:
     harness = Harness()
     first, second = harness.write_if(), harness.write_if()
     harness.asks.clear()
@@ -513,7 +513,7 @@ def test_cancelling_the_first_in_the_queue_begins_the_next() -> None:
     assert harness.core.in_flight == 0
 
 
-def test_other_nodes_relay_to_the_first_owner_and_return_its_answer() -> None:
+def test_other_nodes_relay_to_the_first_owner_and_return_its_response() -> None:
     harness = Harness(me="b")
     number = harness.write_if(left=500)
     [ask] = harness.asks
@@ -737,7 +737,7 @@ def test_held_queue_is_released_without_a_write(how: str) -> None:
 
 
 @pytest.mark.parametrize("why", ["condition", "ring", "accepted"])
-def test_ballot_of_the_read_is_reused_only_while_its_answers_are_valid(why: str) -> None:
+def test_ballot_of_the_read_is_reused_only_while_its_responses_are_valid(why: str) -> None:
     harness = Harness()
     joint = moved("abc", "abcd").ring
     harness.slot = next(
@@ -745,7 +745,7 @@ def test_ballot_of_the_read_is_reused_only_while_its_answers_are_valid(why: str)
     )
     read = harness.begin_update()
     if why == "accepted":
-        # One copy has a value without a quorum. The read has used its ballot to renew it.
+        # One replica has a value without a quorum, so the read has spent its ballot on renewing it.
         harness.answer("b", entry=entry(5))
         harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.answer("b")
@@ -771,7 +771,7 @@ def test_write_queued_until_its_deadline_is_overloaded() -> None:
     assert isinstance(harness.done[second], OverloadedError)
 
 
-def test_relayed_read_is_repeated_and_never_uncertain() -> None:
+def test_relayed_read_is_retried_and_never_uncertain() -> None:
     harness = Harness(me="b")
     number = harness.begin_update()
     harness.silent("a", sent=True)
@@ -785,7 +785,7 @@ def test_relayed_read_is_repeated_and_never_uncertain() -> None:
     assert isinstance(harness.done[number], NoQuorumError)
 
 
-def test_answer_of_the_wrong_type_counts_as_no_answer() -> None:
+def test_response_of_the_wrong_type_counts_as_no_response() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
     harness.tell(harness.take("a"), ReplicaResponse(0, 1, 1))
@@ -827,7 +827,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 @settings(max_examples=50)
-def test_no_state_remains_of_ended_and_cancelled_operations(
+def test_finished_and_cancelled_operations_leave_no_state(
     steps: list[tuple[str, int]],
 ) -> None:
     harness = Harness()
@@ -873,7 +873,7 @@ def test_no_state_remains_of_ended_and_cancelled_operations(
         elif what == "move" and harness.core.ring.number < 3:
             harness.propose(["abcd", "ab"][chosen % 2])
 
-    # In the end, the driver has answered every request.
+    # The driver eventually completes every request.
     harness.wait(2.1)
     for ask in harness.asks:
         harness.core.receive(RingRequestFailed(ask.token, True), harness.now)

@@ -107,7 +107,7 @@ def test_tables_without_regions_are_those_of_earlier_versions() -> None:
     assert xxh3(found.encode()) == CHECKSUM
 
 
-def test_quota_is_at_most_one_copy_of_each_slot() -> None:
+def test_quota_is_at_most_one_replica_of_each_slot() -> None:
     quota, _ = replica_quotas(members("abcde", weights="11124"), 3)
 
     found = [quota["", "", name] for name in "abcde"]
@@ -140,7 +140,7 @@ def test_caps_are_reached_and_never_exceeded() -> None:
         primaries.append(max(Counter(row[0] for row in found).values()))
         copies.append(max(owned(found).values()))
 
-    # A tenth of 1024 and of 3072, and a tenth more, rounded up.
+    # A tenth of 1024 and of 3072, plus 10%, rounded up.
     assert (max(primaries), max(copies)) == (113, 338)
 
 
@@ -165,7 +165,7 @@ def test_twice_the_weight_gets_twice_the_keys() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [5, 10])
-def test_joining_and_leaving_move_little_more_than_they_must(count: int) -> None:
+def test_joining_and_leaving_move_little_more_than_necessary(count: int) -> None:
     kept = PlacementCache()
     for number in range(20):
         large = sorted(cluster(Random(number), count + 1), key=lambda member: member.node_id)
@@ -218,7 +218,7 @@ def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
     ordered = sorted(of, key=lambda member: member.node_id)
     zones = Counter(member.zone for member in of)
     wanted = min(replicas, len(of))
-    # The largest number of copies of a row that one zone must take if the zones are large enough.
+    # The most replicas of a row that one zone must take, given large enough zones.
     most = -(-wanted // len(zones))
     tight = any(size < most for size in zones.values())
 
@@ -229,7 +229,7 @@ def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
 
 
 def in_regions(*zones: str) -> list[RingMember]:
-    """Return members with ids in an order that has nothing to do with their zones."""
+    """Return members whose ID order is unrelated to their zones."""
     return [
         RingMember(
             NodeId(f"{xxh3(b'%d' % number):x}"), BootId(1), zone=zone, region=region_of(zone)
@@ -241,14 +241,14 @@ def in_regions(*zones: str) -> list[RingMember]:
 @pytest.mark.parametrize(
     ("zones", "of_region", "of_zone"),
     [
-        # Copies of a row in each region, and the most in one zone.
+        # A row's replicas per region, and the maximum per zone.
         ("eu/a eu/a eu/b eu/b us/a us/b us/c", ({1, 2}, {1, 2}), 1),
         ("eu/a eu/a eu/a us/a us/a us/a", ({1, 2}, {1, 2}), 2),
         ("eu/a eu/b eu/c eu/d us/a us/a asia/a", ({1}, {1}, {1}), 1),
         ("eu/a eu/a eu/b eu/c", ({3},), 1),
     ],
 )
-def test_copies_are_spread_over_regions_first_then_over_their_zones(
+def test_replicas_are_spread_over_regions_first_then_over_their_zones(
     zones: str, of_region: tuple[set[int], ...], of_zone: int
 ) -> None:
     of = sorted(in_regions(*zones.split()), key=lambda member: member.node_id)

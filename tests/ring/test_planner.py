@@ -159,7 +159,7 @@ def ring_of(names: str) -> Leader:
 # Batches.
 
 
-def test_nodes_that_start_together_make_one_epoch() -> None:
+def test_nodes_that_start_together_share_one_epoch() -> None:
     leader = Leader("a")
     for name in "bc":
         leader.run(0.9)
@@ -202,7 +202,7 @@ def test_the_region_of_a_member_is_taken_from_its_zone() -> None:
     assert [member.region for member in leader.state.members] == ["eu", "us", ""]
 
 
-def test_change_reverted_within_the_window_makes_no_epoch() -> None:
+def test_change_reverted_within_the_window_creates_no_epoch() -> None:
     leader = ring_of("ab")
     leader.see("c")
     leader.run(0.5)
@@ -211,7 +211,7 @@ def test_change_reverted_within_the_window_makes_no_epoch() -> None:
     assert leader.run(30.0) == []
 
 
-def test_refuted_suspicion_makes_no_epoch() -> None:
+def test_refuted_suspicion_creates_no_epoch() -> None:
     leader = ring_of("abc")
     leader.see("b", "suspect")
     leader.see("b", incarnation=2)
@@ -227,14 +227,14 @@ def test_new_weight_is_a_change() -> None:
     assert [member.weight for member in leader.state.members] == [1, 3, 1]
 
 
-def test_member_with_an_impossible_weight_stays_out() -> None:
+def test_member_with_an_invalid_weight_is_left_out() -> None:
     leader = ring_of("ab")
     leader.see("c", weight=99)
 
     assert leader.run(30.0) == []
 
 
-def test_next_command_waits_for_the_answer_and_longer_after_a_failure() -> None:
+def test_next_command_waits_for_the_response_and_longer_after_a_failure() -> None:
     leader = ring_of("ab")
     leader.answering = False
     leader.see("c")
@@ -282,7 +282,7 @@ def test_only_participating_nodes_are_members() -> None:
     assert leader.state.decommissioned == {}
 
 
-def test_restarted_member_is_replaced_by_its_new_boot_at_once() -> None:
+def test_restarted_member_is_replaced_by_its_new_boot_immediately() -> None:
     leader = ring_of("abc")
     leader.see("b", boot=2)
     leader.run(1.0)
@@ -317,7 +317,7 @@ def test_gossip_older_than_the_ring_changes_nothing() -> None:
     assert leader.members() == "ab2c"
 
 
-def test_member_that_left_is_removed_at_once_and_gone() -> None:
+def test_member_that_left_is_removed_immediately_and_decommissioned() -> None:
     leader = ring_of("abcd")
     leader.see("d", "left")
     (command,) = leader.run(1.0)
@@ -326,7 +326,7 @@ def test_member_that_left_is_removed_at_once_and_gone() -> None:
     assert leader.members() == "abc"
 
 
-def test_node_that_leaves_after_its_removal_is_gone() -> None:
+def test_node_that_leaves_after_its_removal_is_decommissioned() -> None:
     leader = ring_of("abcd")
     leader.see("d", participate=False)
     leader.run(1.0)
@@ -339,8 +339,8 @@ def test_node_that_leaves_after_its_removal_is_gone() -> None:
     assert leader.run(60.0) == []
 
 
-def test_old_boot_is_gone_after_a_restart_without_participation() -> None:
-    """Otherwise a slot of which the old boot had the last copy would wait for it for ever."""
+def test_old_boot_is_decommissioned_after_a_restart_without_participation() -> None:
+    """Otherwise a slot whose last replica was on the old boot would wait for it forever."""
     leader = ring_of("abcd")
     leader.see("d", participate=False)
     leader.run(1.0)
@@ -407,7 +407,7 @@ def test_member_missing_in_gossip_counts_as_dead_from_then_on() -> None:
     assert leader.members() == "ac"
 
 
-def test_majority_is_not_removed_at_once() -> None:
+def test_majority_is_not_removed_immediately() -> None:
     leader = ring_of("abcde")
     for name in "cde":
         leader.see(name, "dead")
@@ -473,7 +473,7 @@ def test_pause_by_the_planner_ends_after_a_minute_if_a_minority_is_dead() -> Non
     for name in "cd":
         leader.see(name, "dead")
     leader.run(20.0)
-    leader.see("e", "dead")  # A crash loop: each process has a new id, and none returns.
+    leader.see("e", "dead")  # A crash loop: every process has a new ID, and none returns.
     leader.see("f")
     leader.run(20.0)
     assert leader.state.paused == REMOVALS
@@ -507,7 +507,7 @@ def test_pause_by_an_operator_ends_only_by_an_operator() -> None:
     assert leader.members() == "abcd"
 
 
-def test_member_declared_gone_is_removed_at_once_and_may_return() -> None:
+def test_force_removed_member_is_removed_immediately_and_may_return() -> None:
     leader = ring_of("abcd")
     leader.apply(DecommissionOwners((owner("d"),)))
     leader.run(2.0)
@@ -519,7 +519,7 @@ def test_member_declared_gone_is_removed_at_once_and_may_return() -> None:
     assert leader.members() == "abcd"
 
 
-def test_gone_member_is_removed_although_gossip_only_suspects_it() -> None:
+def test_decommissioned_member_is_removed_although_gossip_only_suspects_it() -> None:
     leader = ring_of("abcd")
     leader.see("d", "suspect")
     leader.apply(DecommissionOwners((owner("d"),)))
@@ -540,7 +540,7 @@ def joining() -> Leader:
     return leader
 
 
-def test_slots_settle_once_every_living_owner_of_next_is_synced() -> None:
+def test_slots_settle_once_every_live_owner_of_next_is_synced() -> None:
     leader = joining()
     for name in "abc":
         leader.report(owner(name))
@@ -561,7 +561,7 @@ def test_settling_waits_for_a_quorum_and_not_for_dead_owners() -> None:
     for name in "cd":
         leader.report(owner(name))
     leader.run(1.0)
-    # b is suspect and has not reported, so only the rows without b can settle.
+    # b is suspect and hasn't reported, so only the rows without b can settle.
     assert all(owner("b") in leader.state.next[slot] for slot in leader.state.joint())
 
     leader.see("b", "dead")
@@ -664,7 +664,7 @@ def test_one_survivor_of_two_has_every_acknowledged_write() -> None:
 
 
 class Schedule:
-    """Nodes that join, stall, die, restart and leave at random. All living owners report."""
+    """Nodes that join, stall, die, restart and leave at random. All live owners report."""
 
     def __init__(self, seed: int) -> None:
         self.chance = Random(seed)
@@ -738,7 +738,7 @@ class Schedule:
 
 @pytest.mark.prop
 @pytest.mark.seeds(6)
-def test_random_schedules_follow_the_rules_and_settle_in_the_end(seed: int) -> None:
+def test_random_schedules_follow_the_rules_and_eventually_settle(seed: int) -> None:
     schedule = Schedule(seed)
     leader = schedule.leader
     judged = leader.apply

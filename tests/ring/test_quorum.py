@@ -1,4 +1,4 @@
-"""Votes: whether every row of the chain has its quorum, or can still get it."""
+"""Quorum counting: whether every row of a replica set has a quorum or can still reach one."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_quorums_intersect_each_other_and_enough_sources(count: int) -> None:
     assert all(one & other for one in quorums for other in [*quorums, *asked])
 
 
-def test_one_answer_counts_in_every_row_of_its_owner() -> None:
+def test_one_response_counts_in_every_row_of_its_owner() -> None:
     joint = ((A, B, C), (A, B, D))
 
     assert votes(joint, A, B).done
@@ -53,7 +53,7 @@ def test_owner_counts_once_and_other_nodes_never() -> None:
     assert not votes(((A, B, C),), A, A, D).done
 
 
-def test_unsynced_copy_counts_for_reads_only_in_the_next_row() -> None:
+def test_unsynced_replica_counts_for_reads_only_in_the_next_row() -> None:
     settled, joint = votes(((A, B, C),), A), votes(((A, B, C), (A, B, D)), A, B)
     settled.add(B, synced=False)
     assert not settled.done and settled.possible
@@ -94,7 +94,7 @@ def test_votes_equal_a_plain_count(
     needs = [len(row) // 2 + 1 for row in chain]
     have = [count(row, answers, by) for row, by in zip(chain, counting, strict=False)]
     assert made.done == (bool(chain) and all(h >= n for h, n in zip(have, needs, strict=True)))
-    # Owners without an answer may still give any answer.
+    # Owners that haven't responded may still respond either way.
     unanswered = [owner for owner in OWNERS if not answers[owner]]
     best = False
     choices: tuple[set[str], set[str]] = ({"yes"}, set())

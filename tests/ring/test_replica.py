@@ -1,4 +1,4 @@
-"""The copies of one owner: stored entries, promises, and answers about the state of a copy."""
+"""One owner's replicas: stored entries, Paxos promises and replica status."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_plain_write_is_stored_whatever_ring_the_writer_has() -> None:
     assert copy.read().entry == entry(6)
 
 
-def test_read_returns_the_remaining_time_to_live() -> None:
+def test_read_returns_the_remaining_ttl() -> None:
     copy = Copy()
     copy.write(entry(5, left=500))
 
@@ -138,7 +138,7 @@ def test_read_returns_the_remaining_time_to_live() -> None:
     assert copy.read().entry == tombstone(ballot(5))
 
 
-def test_write_without_room_is_refused() -> None:
+def test_write_without_room_is_rejected() -> None:
     copy = Copy()
     copy.replica.store.size_max = 0
 
@@ -150,7 +150,7 @@ def test_write_without_room_is_refused() -> None:
 # Promises.
 
 
-def test_ballot_is_promised_once_and_older_ones_are_refused() -> None:
+def test_ballot_is_promised_once_and_older_ones_are_rejected() -> None:
     copy = Copy()
 
     assert copy.prepare(10).code == ReplicaCode.OK
@@ -208,7 +208,7 @@ def test_repair_of_a_conditional_entry_honors_a_promise() -> None:
     assert copy.pull(pulled, honors_promise=False) is None
 
 
-def test_slot_that_has_changed_refuses_ballots_and_forgets_its_promises() -> None:
+def test_slot_that_has_changed_rejects_ballots_and_forgets_its_promises() -> None:
     copy = Copy("abcd")
     copy.log.propose("abce")
     joint = [s for s in copy.log.state.joint() if copy.is_owner(s)]
@@ -223,7 +223,7 @@ def test_slot_that_has_changed_refuses_ballots_and_forgets_its_promises() -> Non
     assert copy.prepare(5).code == ReplicaCode.OK
 
 
-def test_dropped_promises_leave_a_floor(
+def test_dropped_promises_leave_a_lower_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "KV_PROMISES_MAX", 3)
@@ -231,7 +231,7 @@ def test_dropped_promises_leave_a_floor(
     for n, number in enumerate((30, 10, 20, 40, 50)):
         copy.ask(PaxosPrepare, copy.slot, b"b\0%d" % n, ballot(number))
 
-    # The promises 30 and 10 are dropped. Ballots up to 30 are now refused for every key.
+    # The promises 30 and 10 are dropped. Ballots up to 30 are now rejected for every key.
     assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(30)).code == ReplicaCode.REJECTED
     assert (
         copy.ask(PaxosAccept, copy.slot, b"b\0%d" % 1, entry(10, flags=CONDITIONAL)).code
@@ -276,7 +276,7 @@ def test_nothing_accepted_is_older_than_a_promise_given_before(
 # Anti-entropy.
 
 
-def test_copies_are_whole_in_the_first_epoch_and_later_owners_are_filled() -> None:
+def test_replicas_are_in_sync_in_the_first_epoch_and_later_owners_are_filled() -> None:
     copy = Copy("abcd")
     assert all(copy.replica.is_in_sync(s) for s in range(SLOTS) if copy.is_owner(s))
     late = Replica(owner("e"), EntryStore(1 << 20), VersionClock(1000.0, NOW))
@@ -297,7 +297,7 @@ def test_copies_are_whole_in_the_first_epoch_and_later_owners_are_filled() -> No
     late.check()
 
 
-def test_copy_that_missed_an_epoch_is_not_whole_even_in_an_equal_row() -> None:
+def test_replica_that_missed_an_epoch_is_out_of_sync_even_in_an_equal_row() -> None:
     copy = Copy("abcd")
     slot = copy.slot
     copy.log.propose("bcd").settle()
@@ -310,7 +310,7 @@ def test_copy_that_missed_an_epoch_is_not_whole_even_in_an_equal_row() -> None:
     assert copy.read().code == ReplicaCode.UNSYNCED
 
 
-def test_settled_copy_that_was_not_ready_is_not_whole() -> None:
+def test_settled_replica_that_was_not_ready_is_out_of_sync() -> None:
     copy = Copy("abcd")
     copy.log.propose("abce")
     copy.change_ring()
@@ -322,7 +322,7 @@ def test_settled_copy_that_was_not_ready_is_not_whole() -> None:
     assert slot not in copy.replica.synced
 
 
-def test_comparison_leaves_out_slots_that_have_changed() -> None:
+def test_comparison_skips_slots_that_have_changed() -> None:
     copy = Copy("abcd")
     copy.write(entry(5))
     digest = copy.replica.store.digest(copy.slot)
@@ -408,7 +408,7 @@ def test_only_a_tombstone_of_the_same_version_is_purged() -> None:
     assert copy.read().entry == entry(6)
 
 
-def test_older_value_is_refused_after_a_purge() -> None:
+def test_older_value_is_rejected_after_a_purge() -> None:
     copy = Copy()
     copy.write(tombstone(ballot(5)))
     copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),))
@@ -424,14 +424,14 @@ def test_older_value_is_refused_after_a_purge() -> None:
     ] * 2
     assert copy.read().entry is None
 
-    # A newer value is stored. So is a tombstone, which can restore nothing.
+    # A newer value is stored, and so is a tombstone, which can't resurrect anything.
     assert copy.write(entry(6)).code == ReplicaCode.OK
     assert (
         copy.ask(KeyWriteRequest, copy.slot, b"b\0x", tombstone(ballot(3))).code == ReplicaCode.OK
     )
 
 
-def test_older_value_is_refused_only_where_its_key_has_no_entry() -> None:
+def test_older_value_is_rejected_only_where_its_key_has_no_entry() -> None:
     copy = Copy()
     copy.write(entry(2))
     copy.ask(PurgeTombstonesRequest, copy.slot, ((b"b\0other", ballot(5)),))
@@ -440,7 +440,7 @@ def test_older_value_is_refused_only_where_its_key_has_no_entry() -> None:
     assert copy.read().entry == entry(3)
 
 
-def test_entry_pulled_from_a_whole_copy_is_stored_however_old() -> None:
+def test_entry_pulled_from_an_in_sync_replica_is_stored_however_old() -> None:
     copy = Copy()
     copy.ask(PurgeTombstonesRequest, copy.slot, ((b"b\0other", ballot(5)),))
 
@@ -449,7 +449,7 @@ def test_entry_pulled_from_a_whole_copy_is_stored_however_old() -> None:
     assert copy.read().entry == entry(2)
 
 
-def test_no_tombstone_is_purged_while_owners_change_or_the_copy_is_not_whole() -> None:
+def test_no_tombstone_is_purged_while_owners_change_or_the_replica_is_out_of_sync() -> None:
     copy = Copy()
     copy.write(tombstone(ballot(5)))
     del copy.replica.synced[copy.slot]

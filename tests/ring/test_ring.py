@@ -1,4 +1,4 @@
-"""The ring snapshot: its lookups agree with the state that it is made from."""
+"""The ring snapshot: its lookups agree with the state that it was built from."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_owner_finds_its_slots_of_both_rows() -> None:
         assert ring.slots_of(owner(name)) == tuple(mine)
 
 
-def test_snapshots_share_the_chains_that_did_not_change() -> None:
+def test_snapshots_share_the_replica_sets_that_did_not_change() -> None:
     log = Log().propose("abcd")
     before = log.state.ring()
     log.propose("abcde")

@@ -1,4 +1,4 @@
-"""Messages between store cores: their encoding, and the refusal of invalid ones."""
+"""Messages between store cores: their encoding, and the rejection of invalid ones."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_requests_round_trip_as_plain_messagepack(message: Any) -> None:
 
 
 @given(st.one_of([made(kind) for kind in ANSWERS]))
-def test_answers_round_trip_as_plain_messagepack(message: Any) -> None:
+def test_responses_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
     assert decode_response(encode(message)) == message
 
@@ -163,7 +163,7 @@ def test_random_bytes_are_a_message_or_a_protocol_error(data: bytes) -> None:
 
 
 @given(st.one_of([made(kind) for kind in [*REQUESTS, *ANSWERS]]), st.data())
-def test_damaged_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.DataObject) -> None:
+def test_corrupt_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.DataObject) -> None:
     whole = bytearray(encode(message))
     at = data.draw(st.integers(0, len(whole) - 1))
     whole[at] = data.draw(st.integers(0, 255))
@@ -198,7 +198,7 @@ def test_damaged_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_request_out_of_bounds_is_refused(message: Any) -> None:
+def test_request_out_of_bounds_is_rejected(message: Any) -> None:
     with pytest.raises(RemoteProtocolError):
         decode_request(encode(message))
 
@@ -216,6 +216,6 @@ def test_request_out_of_bounds_is_refused(message: Any) -> None:
         MultiWriteResponse(0, 1, 1, bytes(limits.KV_BATCH_MAX + 1)),
     ],
 )
-def test_answer_out_of_bounds_is_refused(message: Any) -> None:
+def test_response_out_of_bounds_is_rejected(message: Any) -> None:
     with pytest.raises(RemoteProtocolError):
         decode_response(encode(message))

@@ -1,4 +1,4 @@
-"""The store against a plain dictionary: sizes, digests, expiry, tombstones."""
+"""The store, checked against a plain dictionary: sizes, digests, expiry and tombstones."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class StoreMachine(RuleBasedStateMachine):
 
         count = self.store.expire(self.now / 1000.0)
 
-        # At most a tick later, never earlier.
+        # At most one tick late, and never early.
         assert count <= len(over)
         for at, entry in over.items():
             self.kept[at] = expire_if_due(entry, self.now)
@@ -121,7 +121,7 @@ TestStoreMachine.settings = settings(max_examples=60, stateful_step_count=30, de
 
 
 @given(st.permutations(range(6)))
-def test_equal_copies_have_equal_digests_in_any_order(order: list[int]) -> None:
+def test_equal_replicas_have_equal_digests_in_any_order(order: list[int]) -> None:
     one, other = EntryStore(1 << 20), EntryStore(1 << 20)
     entries = [(b"b\0k%d" % (n // 2), value(n + 1, b"%d" % n)) for n in range(6)]
     for name, entry in entries:
@@ -175,7 +175,7 @@ def test_expired_conditional_value_stays_conditional() -> None:
     assert entry == tombstone(version_bytes(1, 1), flags=CONDITIONAL)
 
 
-def test_full_store_refuses_growth_and_allows_shrinking() -> None:
+def test_full_store_rejects_growth_and_allows_shrinking() -> None:
     name = b"b\0a"
     store = EntryStore(2 * cost_of(name, value(1, bytes(100))))
     store.apply(0, name, value(1, bytes(100)))
@@ -203,7 +203,7 @@ def test_full_store_has_room_for_deletes_of_keys_it_lacks() -> None:
     assert store.has_room(0, b"b\0x", dead)
 
 
-def test_short_memory_evicts_the_least_recently_used_value() -> None:
+def test_memory_pressure_evicts_the_least_recently_used_value() -> None:
     names = [name_of("b", b"%03d" % number) for number in range(30)]
     entry = value(1, bytes(1000), flags=EVICTABLE)
     store = EntryStore(20 * cost_of(names[0], entry))
@@ -234,7 +234,7 @@ def test_old_tombstones_are_those_below_a_version() -> None:
     assert old == [(b"b\0%d" % n, version_bytes(n, 1)) for n in range(3)]
 
 
-def test_copies_whose_floors_differ_have_different_digests() -> None:
+def test_replicas_whose_gc_watermarks_differ_have_different_digests() -> None:
     one, other = EntryStore(1 << 20), EntryStore(1 << 20)
     one.purge(0, [(b"b\0k", version_bytes(5, 1))])
     assert one.digest(0) != other.digest(0)
@@ -259,7 +259,7 @@ def test_charge_covers_both_objects(name: bytes, data: bytes) -> None:
 @given(st.integers(1, 10_000_000))
 @example(16310)
 def test_rounding_to_milliseconds_does_not_delay_expiry(end: int) -> None:
-    """16.31 s are 16309.999999999998 ms: an entry put back would be due again, for ever."""
+    """16.31 s is 16309.999999999998 ms, so a rescheduled entry would be due again, forever."""
     store, name = EntryStore(1 << 20), name_of("b", b"k")
     store.apply(1, name, pack_entry(version_bytes(5, 1), expiry=end, flags=0, value=b"x"))
 

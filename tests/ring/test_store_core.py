@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.prop, pytest.mark.system]
 
 
 def formed(seed: int = 0, nodes: int = 5) -> Simulation:
-    """Return a calm cluster in which every node has applied the first ring epoch."""
+    """Return a fault-free cluster in which every node has applied the first ring epoch."""
     sim = Simulation(seed, nodes, calm=True)
     sim.run(4.0)
     assert all(node.core is not None and node.core.ring.number == 1 for node in sim.nodes)
@@ -98,7 +98,7 @@ def test_only_one_conditional_put_over_a_version_succeeds() -> None:
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_counting_by_compare_and_set_loses_nothing_and_no_read_fails(seed: int) -> None:
-    """Found by seed 3: readers and the writer refused each other's ballots until the deadline."""
+    """Found by seed 3: readers and the writer rejected each other's ballots until the deadline."""
     sim = formed(seed)
     count = [0]
 
@@ -159,7 +159,7 @@ def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> N
 
 @pytest.mark.slow
 @pytest.mark.seeds(1)
-def test_two_crashes_at_once_give_the_value_or_no_quorum_never_nothing(seed: int) -> None:
+def test_two_simultaneous_crashes_give_the_value_or_no_quorum_but_never_a_miss(seed: int) -> None:
     sim = formed(seed)
     put = done(sim, sim.do(0, "put", b"k", 7))
     owners = [int(o.node_id, 16) - 1 for o in sim.states[-1].current[_slot()]]
@@ -175,7 +175,7 @@ def test_two_crashes_at_once_give_the_value_or_no_quorum_never_nothing(seed: int
     survivor = done(sim, sim.do(owners[2], "get", b"k", one=True))
     assert value(survivor) == 7
 
-    # Both return as new boots. The survivor's copy is then copied to three owners again.
+    # Both return as new boots, and the survivor's data is replicated to three owners again.
     for owner in owners[:2]:
         sim.start(owner)
     sim.run(sim.now + 20.0)
@@ -225,7 +225,7 @@ def test_leaving_node_hands_over_everything() -> None:
     assert len(sim.nodes[0].core.replica.store) == 0
     sim.crash(0)
 
-    # Only node 1 is left, with one copy of each key.
+    # Only node 1 is left, with one replica of each key.
     for key, put in puts.items():
         assert put is not None
         assert version(done(sim, sim.do(1, "get", key), 0.2)) == put.result
@@ -252,7 +252,7 @@ def test_value_expires_everywhere_and_leaves_a_tombstone() -> None:
 
 @pytest.mark.slow
 @pytest.mark.seeds(1)
-def test_both_sides_of_a_split_write_and_agree_after_it(seed: int) -> None:
+def test_both_sides_of_a_partition_write_and_converge_after_it(seed: int) -> None:
     sim = formed(seed)
     sim.split([3, 4])
     sim.run(sim.now + 2.5)
@@ -273,7 +273,7 @@ def test_both_sides_of_a_split_write_and_agree_after_it(seed: int) -> None:
 
 
 def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone() -> None:
-    """Found by world moving/1: the write was reported as failed, and then read."""
+    """Found by simulation run moving/1: the write was reported as failed, and then read."""
     log = Log().propose("bcd")
     core = StoreCore(
         ReplicaOwner(NodeId("000000000000000a"), BootId(1)),
@@ -314,8 +314,8 @@ def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone()
 
 @pytest.mark.slow
 @pytest.mark.seeds(1)
-def test_no_acknowledged_write_is_lost_and_no_read_goes_back(seed: int) -> None:
-    """At most one boot ends between two calm periods."""
+def test_no_acknowledged_write_is_lost_and_reads_are_monotonic(seed: int) -> None:
+    """At most one process dies between two fault-free periods."""
     sim = Simulation(seed, 5)
     chance = random.Random(seed)
     sim.run(4.0)
@@ -366,7 +366,7 @@ def users(
     cancels: bool = False,
     one: bool = False,
 ) -> Callable[[], None]:
-    """Let a user at each node run random operations; return a function that stops them."""
+    """Run random client operations on every node, and return a function that stops them."""
     runs = [True]
 
     def user(number: int) -> None:
@@ -401,7 +401,7 @@ def users(
 
 
 def inject_faults(sim: Simulation, chance: random.Random, times: int = 2) -> None:
-    """Let random faults happen to the nodes. At most one boot ends between two calm periods."""
+    """Inject random faults. At most one process dies between two fault-free periods."""
     count = len(sim.nodes)
     for _ in range(times):
         victim = chance.randrange(count)
@@ -419,7 +419,7 @@ def inject_faults(sim: Simulation, chance: random.Random, times: int = 2) -> Non
                 sim.run(sim.now + 3.0)
                 sim.nodes[victim].participates = True
             case _:
-                # A process that restarts within a moment, while the ring changes.
+                # A process restarts quickly while the ring is changing.
                 sim.nodes[(victim + 1) % count].participates = False
                 sim.run(sim.now + chance.random())
                 sim.crash(victim)
@@ -491,14 +491,16 @@ def test_writes_are_lost_only_with_a_majority_of_owners(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.seeds(1)
-def test_late_messages_restore_no_deleted_key_after_a_purge(seed: int) -> None:
-    """Tombstones are purged at once, messages are up to 2 s late, and nodes are away for longer."""
+def test_late_messages_resurrect_no_deleted_key_after_a_purge(seed: int) -> None:
+    """Tombstones are purged immediately, messages are up to 2 s late, and outages last even
+    longer.
+    """
     brief = replace(SETTINGS, tombstone_window=0.05, compare_interval=1.0)
     sim = Simulation(seed, 5, settings=brief)
     sim.late = 0.1
     chance = random.Random(seed)
     sim.run(4.0)
-    # Many keys: a late write can do harm only if no later write follows the delete.
+    # Use many keys, because a late write is harmful only if no other write follows the delete.
     stop = users(sim, chance, keys=50, lefts=(0, 200))
     inject_faults(sim, chance, 2)
     stop()
@@ -535,7 +537,7 @@ def test_tombstones_of_deleted_keys_are_purged_everywhere(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.seeds(1)
-def test_node_away_for_longer_than_tombstones_restores_no_deleted_key(seed: int) -> None:
+def test_node_offline_for_longer_than_tombstones_last_resurrects_no_deleted_key(seed: int) -> None:
     brief = replace(SETTINGS, tombstone_window=4.0, compare_interval=1.0)
     sim = Simulation(seed, 5, calm=True, settings=brief)
     sim.run(4.0)

@@ -20,7 +20,7 @@ def test_every_slot_counts_before_the_first_ring_epoch() -> None:
     assert Log().state.ring().under_replicated({}) == SLOTS
 
 
-def test_slot_counts_unless_all_its_owners_are_whole_in_the_newest_epoch() -> None:
+def test_slot_counts_unless_all_its_owners_are_in_sync_in_the_newest_epoch() -> None:
     log = Log().propose("abcd")
     ring = log.state.ring()
 

@@ -1,4 +1,4 @@
-"""The version clock: it only rises, follows the fastest clock, and reads the wall clock once."""
+"""The version clock is monotonic, follows the fastest clock, and reads the wall clock only once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A fake kernel whose attempts follow scripts, below the real discovery and router."""
+"""A fake kernel with scripted attempts, beneath the real discovery and router."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def raises(make: Callable[[], MicroosError], load: LoadReport | None = None) -> 
 
 
 async def hangs(sent: Sent) -> ResponseFrame:
-    """Never answer, and fail at the deadline as the kernel does after the request was sent."""
+    """Never respond, and fail at the deadline as the kernel does once a request has been sent."""
     await trio.sleep_until(sent.deadline)
     raise UncertainError("no answer in time", reason="deadline")
 
@@ -98,10 +98,10 @@ class FakeHealth:
 
 
 class FakeKernel:
-    """The part of the kernel that the router uses. `scripts` has the behaviour of each node."""
+    """The subset of the kernel that the router uses. `scripts` holds each node's behavior."""
 
     def __init__(self, numbers: range, *, service: str = "shop", seed: int = 0) -> None:
-        # This object plays all the parts of the kernel.
+        # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.readiness = self
         self.metrics = Registry()
         self.recorder = new_recorder()
@@ -162,7 +162,7 @@ class FakeKernel:
         for observer in self._observers:
             observer()
 
-    # The interface of the kernel.
+    # The kernel interface.
 
     def all(self) -> tuple[GossipMember, ...]:
         return tuple(self._members.values())
@@ -237,7 +237,7 @@ class FakeKernel:
 
 
 class Endpoint:
-    """A contract whose arguments and result are text."""
+    """A contract whose arguments and result are strings."""
 
     flags = 0
 

@@ -28,7 +28,7 @@ from microos.rpc.messages import LoadReport
 
 DEMAND = 0.010
 DEMAND_MEAN = 0.01288
-"""Mean of N(10 ms, 10 ms) redrawn until positive [s]."""
+"""The mean of N(10 ms, 10 ms) truncated to positive values, in seconds."""
 
 ONE_WAY = 0.00025
 DEADLINE = 1.0
@@ -71,13 +71,13 @@ class Request:
         self.began = began
         self.demand = demand
         self.number = number
-        """Of the instance called."""
+        """The instance that was called."""
         self.attempt = attempt
         self.is_over = False
 
 
 class Model:
-    """The simulation. `load` is the demand of all calls / the capacity of all workers."""
+    """The simulation. `load` is the total demand divided by the total capacity."""
 
     def __init__(
         self,
@@ -125,11 +125,11 @@ class Model:
             endpoint.view.check()
 
     def share(self, number: int) -> float:
-        """Return the share of the calls that an instance got."""
+        """Return the fraction of calls that an instance received."""
         return self.picked[number] / self.picked.total()
 
     def quantile(self, ratio: float, *, without: int | None = None) -> float:
-        """Return a quantile of the latencies [s]. An expired call counts with its whole timeout."""
+        """Return a latency quantile in seconds. An expired call counts as its full timeout."""
         found = sorted(x for n, xs in self.latencies.items() if n != without for x in xs)
         return found[int(ratio * (len(found) - 1))]
 

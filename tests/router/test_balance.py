@@ -1,4 +1,4 @@
-"""How the pick and the circuit breakers distribute load, in the queueing model of `model.py`."""
+"""How load balancing and circuit breakers distribute calls in the queueing model of `model.py`."""
 
 from __future__ import annotations
 

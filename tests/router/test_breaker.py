@@ -67,7 +67,7 @@ class Service:
         return self.begin(number)
 
 
-def test_five_failures_in_a_row_open_a_circuit() -> None:
+def test_five_consecutive_failures_open_a_circuit() -> None:
     service = Service()
 
     service.fail(4)
@@ -79,7 +79,7 @@ def test_five_failures_in_a_row_open_a_circuit() -> None:
     assert service.notes == [CircuitStateChanged("shop.buy", "n0", "closed", "open", 1.0)]
 
 
-def test_a_success_ends_a_row_of_failures() -> None:
+def test_a_success_resets_the_consecutive_failures() -> None:
     service = Service()
 
     service.fail(4)
@@ -99,7 +99,7 @@ def test_failures_count_by_their_weight() -> None:
     assert service.state() == CircuitState.OPEN
 
 
-def test_failures_of_half_of_twenty_calls_open_a_circuit() -> None:
+def test_a_circuit_opens_when_half_of_twenty_calls_fail() -> None:
     service = Service()
 
     for _ in range(9):
@@ -112,7 +112,7 @@ def test_failures_of_half_of_twenty_calls_open_a_circuit() -> None:
     assert service.state() == CircuitState.OPEN
 
 
-def test_the_failure_ratio_needs_the_minimum_of_calls() -> None:
+def test_the_failure_ratio_needs_a_minimum_number_of_calls() -> None:
     service = Service(settings=Breaker(minimum=21))
 
     for _ in range(10):
@@ -259,7 +259,7 @@ def test_only_the_first_outcome_of_a_permit_counts() -> None:
 # Several instances.
 
 
-def test_half_of_the_instances_may_be_excluded() -> None:
+def test_half_of_the_instances_may_be_ejected() -> None:
     service = Service(4)
 
     service.fail(5, 0)
@@ -289,7 +289,7 @@ def test_calls_in_panic_mode_do_not_change_open_circuits() -> None:
     assert len(service.notes) == 2
 
 
-def test_the_last_healthy_instance_is_never_excluded() -> None:
+def test_the_last_healthy_instance_is_never_ejected() -> None:
     service = Service(3, Breaker(eject_max=1.0))
 
     service.fail(5, 0)

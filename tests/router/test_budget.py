@@ -9,7 +9,7 @@ from microos.router._budget import RESERVE, RetryBudget
 
 
 def spend(budget: RetryBudget, now: float, share: float) -> int:
-    """Take retries until none is left; return their number."""
+    """Spend the whole retry budget and return the number of retries."""
     taken = 0
     while budget.take(now, share):
         taken += 1
@@ -49,7 +49,7 @@ def test_calls_and_retries_count_for_ten_seconds() -> None:
     assert spend(budget, 15.0, 0.1) == RESERVE
 
 
-def test_a_long_pause_clears_all_slots() -> None:
+def test_a_long_idle_period_clears_all_slots() -> None:
     budget = RetryBudget()
     for second in range(30):
         budget.record_call(float(second))

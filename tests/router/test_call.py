@@ -1,4 +1,4 @@
-"""Logical calls in virtual time, on a fake kernel whose attempts follow scripts."""
+"""Logical calls on virtual time, using a fake kernel with scripted attempts."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def test_a_call_sends_its_arguments_and_returns_the_result(autojump_clock:
     assert sent.deadline == pytest.approx(sent.at + 5.0)
 
 
-async def test_arguments_that_cannot_be_encoded_are_refused_and_not_sent(
+async def test_arguments_that_cannot_be_encoded_are_rejected_and_not_sent(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 4))
@@ -86,7 +86,7 @@ async def test_arguments_that_cannot_be_encoded_are_refused_and_not_sent(
 
 
 @pytest.mark.parametrize("name", ["buy", ".buy", "shop.", ""])
-async def test_a_name_without_service_or_function_is_refused(
+async def test_a_name_without_service_or_function_is_rejected(
     name: str, autojump_clock: MockClock
 ) -> None:
     with pytest.raises(ValueError, match=r"use SERVICE\.FUNCTION"):
@@ -96,7 +96,9 @@ async def test_a_name_without_service_or_function_is_refused(
 # Retries.
 
 
-async def test_the_first_retry_goes_to_another_instance_at_once(autojump_clock: MockClock) -> None:
+async def test_the_first_retry_goes_to_another_instance_immediately(
+    autojump_clock: MockClock,
+) -> None:
     kernel = FakeKernel(range(1, 4))
     kernel.default = raises(refused)
     router = router_on(kernel)
@@ -133,7 +135,7 @@ async def test_the_arguments_are_encoded_once(autojump_clock: MockClock) -> None
         (BUY, lambda: OverloadedError("full", retry_after=-1), 1),
     ],
 )
-async def test_only_calls_that_are_safe_to_repeat_are_retried(
+async def test_only_calls_that_are_safe_to_retry_are_retried(
     endpoint: Endpoint, make: Callable[[], MicroosError], attempts: int, autojump_clock: MockClock
 ) -> None:
     kernel = FakeKernel(range(1, 6))
@@ -144,7 +146,7 @@ async def test_only_calls_that_are_safe_to_repeat_are_retried(
     assert len(kernel.sent) == attempts
 
 
-async def test_a_single_instance_is_retried_after_a_pause(autojump_clock: MockClock) -> None:
+async def test_a_single_instance_is_retried_after_a_delay(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
 
     async def fails_at_first(sent: Sent) -> ResponseFrame:
@@ -159,7 +161,7 @@ async def test_a_single_instance_is_retried_after_a_pause(autojump_clock: MockCl
     assert kernel.sent[0].at < kernel.sent[1].at <= kernel.sent[0].at + 0.025
 
 
-async def test_if_all_instances_were_tried_one_that_answered_is_retried(
+async def test_if_all_instances_were_tried_one_that_responded_is_retried(
     autojump_clock: MockClock,
 ) -> None:
     for number in range(10):
@@ -215,7 +217,7 @@ async def test_the_endpoints_of_a_service_share_its_budget(autojump_clock: MockC
     assert len(kernel.sent) == 10 + RESERVE
 
 
-async def test_calls_refused_by_draining_instances_move_on_without_a_retry_policy(
+async def test_calls_rejected_by_draining_instances_move_on_without_a_retry_policy(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 6))
@@ -226,7 +228,7 @@ async def test_calls_refused_by_draining_instances_move_on_without_a_retry_polic
     for _ in range(50):
         assert await router._call(BUY, ("hat",)) == "hat"
 
-    # Each refused at most one call, because draining instances are avoided afterwards.
+    # Each rejected at most one call, because draining instances are then avoided.
     assert all(count == 1 for number, count in Counter(nodes(kernel)).items() if number != 5)
     assert set(router.statistics().instances[0].breakers.values()) <= {"closed"}
 
@@ -294,7 +296,7 @@ async def test_an_infinite_timeout_is_possible(autojump_clock: MockClock) -> Non
 
 
 @pytest.mark.parametrize("timeout", [0.0, -1.0, math.nan])
-async def test_a_timeout_that_is_not_positive_is_refused(
+async def test_a_timeout_that_is_not_positive_is_rejected(
     timeout: float, autojump_clock: MockClock
 ) -> None:
     with pytest.raises(ValueError, match="timeout must be positive"):
@@ -352,7 +354,7 @@ async def test_an_uncertain_error_raised_by_the_handler_is_unchanged(
     assert str(await fails(router_on(kernel))) == "the link broke"
 
 
-async def test_no_pause_extends_beyond_the_deadline(autojump_clock: MockClock) -> None:
+async def test_no_delay_extends_beyond_the_deadline(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
     kernel.default = raises(lambda: OverloadedError("full", retry_after=1.0), LOAD)
     began = trio.current_time()
@@ -436,7 +438,7 @@ async def test_a_call_with_an_uncertain_attempt_ends_uncertain(
 
 
 def slow(seconds: float) -> Script:
-    """Return a script that answers after this time."""
+    """Return a script that responds after the given delay."""
 
     async def script(sent: Sent) -> ResponseFrame:
         await trio.sleep(seconds)
@@ -445,7 +447,7 @@ def slow(seconds: float) -> Script:
     return script
 
 
-async def test_a_late_idempotent_call_is_answered_by_another_instance(
+async def test_a_slow_idempotent_call_is_hedged_to_another_instance(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 4))
@@ -477,7 +479,7 @@ async def test_a_call_that_is_not_idempotent_is_never_hedged(autojump_clock: Moc
     assert len(kernel.sent) == 1
 
 
-async def test_the_first_answer_to_a_hedged_call_wins(
+async def test_the_first_response_to_a_hedged_call_wins(
     autojump_clock: MockClock,
 ) -> None:
     for first, second, wanted in ((2.0, 1.0, 2.0), (2.5, 0.5, 2.0), (9.0, 0.5, 2.0)):
@@ -501,7 +503,7 @@ async def test_the_first_answer_to_a_hedged_call_wins(
         router = router_on(kernel, middleware("attempt")(spy))
         began = trio.current_time()
 
-        # While no latency is known, the hedge is sent after half of the timeout.
+        # Until latencies have been measured, the hedge is sent after half the timeout.
         result = await router._call(LOOK, ("hat",), timeout=3.0)
 
         assert trio.current_time() - began == pytest.approx(wanted, abs=0.06)
@@ -575,7 +577,7 @@ async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) ->
     router._check()
 
 
-# Which instances have the endpoint.
+# Routing by announced endpoints.
 
 LACKS = raises(lambda: RejectedError("no such endpoint", reason="unknown_endpoint"))
 
@@ -661,7 +663,7 @@ async def test_the_error_for_an_unknown_endpoint_suggests_a_similar_name(
     assert str(error) == "service 'shop' has no endpoint 'zzz'; it has 'charge', 'refund'"
 
 
-async def test_no_similar_name_is_searched_among_very_many_endpoints(
+async def test_no_suggestion_is_computed_among_very_many_endpoints(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(0))
@@ -750,7 +752,7 @@ async def test_the_last_instance_may_leave_during_the_retries(
     assert type(await fails(router_on(kernel), LOOK)) is kind
 
 
-async def test_an_open_breaker_fails_calls_at_once_with_the_time_to_wait(
+async def test_an_open_breaker_fails_calls_fast_with_the_time_to_wait(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
@@ -851,7 +853,7 @@ async def test_which_errors_count_as_failures_for_the_breaker(
     assert state == ("open" if opens else "closed")
 
 
-async def test_too_many_own_calls_open_no_breaker(autojump_clock: MockClock) -> None:
+async def test_local_overload_opens_no_breaker(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
     kernel.default = raises(lambda: OverloadedError("too many at once", reason="pending"))
     router = router_on(kernel, policy=Policy(retry=None))
@@ -860,7 +862,7 @@ async def test_too_many_own_calls_open_no_breaker(autojump_clock: MockClock) -> 
         assert type(await fails(router)) is OverloadedError
 
 
-async def test_only_answers_of_the_instance_close_a_half_open_breaker(
+async def test_only_responses_from_the_instance_close_a_half_open_breaker(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
@@ -883,7 +885,7 @@ async def test_only_answers_of_the_instance_close_a_half_open_breaker(
     assert state() == "closed"
 
 
-# Cancelling.
+# Cancellation.
 
 
 async def test_a_cancelled_call_leaves_no_state_and_no_suspicion(
@@ -939,7 +941,7 @@ async def test_a_cancelled_probe_is_replaced(autojump_clock: MockClock) -> None:
     assert await router._call(BUY, ("hat",)) == "hat"
 
 
-# Picking.
+# Load balancing.
 
 
 async def test_calls_with_the_same_key_go_to_the_same_usable_instance(

@@ -1,4 +1,4 @@
-"""Middleware: its order, its kinds, and what it may do."""
+"""Middleware: ordering, kinds and capabilities."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_the_decorator_restricts_the_kinds() -> None:
 
 
 @pytest.mark.parametrize("kinds", [(), ("stream",), ("call", "atempt")])
-def test_an_unknown_kind_is_refused(kinds: tuple[str, ...]) -> None:
+def test_an_unknown_kind_is_rejected(kinds: tuple[str, ...]) -> None:
     with pytest.raises(ValueError, match="call, attempt, handler"):
         middleware(*kinds)
 
@@ -150,7 +150,7 @@ async def test_middleware_may_return_a_result_without_a_call(autojump_clock: Moc
     assert kernel.sent == []
 
 
-async def test_an_attempt_ended_by_middleware_leaves_no_state(
+async def test_an_attempt_short_circuited_by_middleware_leaves_no_state(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
@@ -265,7 +265,7 @@ async def test_middleware_may_replace_the_error_at_the_deadline(
 
 
 @pytest.mark.parametrize(("kind", "error"), [("call", "Unavailable"), ("attempt", "Uncertain")])
-async def test_middleware_that_does_not_end_is_cancelled_at_the_deadline(
+async def test_middleware_that_hangs_is_cancelled_at_the_deadline(
     kind: str, error: str, autojump_clock: MockClock
 ) -> None:
     kernel = FakeKernel(range(1, 2))

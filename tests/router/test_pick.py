@@ -1,4 +1,4 @@
-"""Picking an instance: how load is measured, which instance is preferred or avoided."""
+"""Load balancing: how load is measured, and which instances are preferred or avoided."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def name(number: int) -> str:
 
 
 class Instances:
-    """A pool of n instances, with a clock and short methods for events."""
+    """A pool of n instances, with a clock and shorthand methods for events."""
 
     def __init__(self, count: int, *, callers: int = 1, seed: int = 0, caller: str = "me") -> None:
         self.pool = LoadBalancer(caller, random.Random(seed))
@@ -112,7 +112,7 @@ def test_a_failure_updates_the_queue_but_not_the_slowness() -> None:
 @pytest.mark.parametrize(
     "load", [LoadReport(-5, -5, -5, 0), LoadReport(0, 0, 0, 0), LoadReport(2**63, 2**63, 2**63, 0)]
 )
-def test_a_report_out_of_range_is_reduced_to_the_range(load: LoadReport) -> None:
+def test_an_out_of_range_report_is_clamped(load: LoadReport) -> None:
     instances = after_answers(3)
 
     for _ in range(50):
@@ -122,7 +122,7 @@ def test_a_report_out_of_range_is_reduced_to_the_range(load: LoadReport) -> None
     assert instances.pace.service_time > 0.0
 
 
-def test_an_answer_without_a_report_ends_the_suspicion() -> None:
+def test_a_response_without_a_report_ends_the_suspicion() -> None:
     instances = after_answers(3)
     instances.pool.failed(instances[0], instances.now)
 
@@ -298,7 +298,7 @@ def test_instances_that_gossip_suspects_are_picked_last(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 5])
-def test_a_late_answer_makes_an_instance_suspect(count: int) -> None:
+def test_a_late_response_makes_an_instance_suspect(count: int) -> None:
     instances = after_answers(count)
     number = instances.send(0)
     instances.now += 0.19
@@ -312,7 +312,7 @@ def test_a_late_answer_makes_an_instance_suspect(count: int) -> None:
     instances.pool.check()
 
 
-def test_a_late_answer_explained_by_the_queue_raises_no_suspicion() -> None:
+def test_a_late_response_explained_by_the_queue_raises_no_suspicion() -> None:
     instances = after_answers(3)
     for _ in range(20):
         instances.answer(0, queue=10)
@@ -336,7 +336,7 @@ def test_a_draining_instance_is_avoided_until_its_next_report() -> None:
     assert instances[0].suspect_until == -math.inf
 
 
-# Very many instances.
+# Large pools.
 
 
 def test_of_many_candidates_those_with_new_reports_and_random_ones_are_scored() -> None:
@@ -394,7 +394,7 @@ def test_sync_removes_only_the_instances_that_are_gone() -> None:
     assert [c.node_id for c in instances.pool.candidates] == [name(1), name(3)]
 
 
-# The other picks.
+# Other strategies.
 
 
 def test_round_robin_picks_the_instances_in_turn() -> None:
@@ -436,7 +436,7 @@ def test_only_the_keys_of_an_instance_that_leaves_move() -> None:
     assert 50 < len(moved) <= 120
 
 
-def test_a_popular_key_does_not_overload_its_instance() -> None:
+def test_a_hot_key_does_not_overload_its_instance() -> None:
     instances = Instances(10)
     candidates = instances.pool.candidates
 

@@ -48,7 +48,7 @@ def test_the_limits_of_the_ranges_are_valid() -> None:
         ("breaker", "Breaker or None"),
     ],
 )
-def test_a_field_of_the_wrong_type_is_refused(field: str, wanted: str) -> None:
+def test_a_field_of_the_wrong_type_is_rejected(field: str, wanted: str) -> None:
     with pytest.raises(ValueError, match=f"Policy.{field} must be {wanted}, got 3"):
         Policy(**{field: 3})  # type: ignore[arg-type]
 

@@ -1,4 +1,4 @@
-"""Reports of failing instances: when they begin, how long they last, and what they cost."""
+"""Reports about failing instances: when they start, how long they last and what they cost."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.router.fake import Endpoint, FakeKernel, node, raises, refused, route
 BUY = Endpoint()
 
 
-async def test_a_report_ends_after_the_last_failure(autojump_clock: MockClock) -> None:
+async def test_a_report_expires_after_the_last_failure(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
     kernel.scripts[node(1)] = raises(refused)
     router = router_on(kernel)
@@ -41,7 +41,7 @@ async def test_a_report_ends_after_the_last_failure(autojump_clock: MockClock) -
     assert kernel.health.failing == []
 
 
-async def test_a_report_ends_with_a_success(autojump_clock: MockClock) -> None:
+async def test_a_success_clears_a_report(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
     kernel.default = raises(refused)
     router = router_on(kernel)

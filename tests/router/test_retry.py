@@ -1,4 +1,4 @@
-"""Retries: whether a failed call is repeated, after which pause, and its final error."""
+"""Retries: whether a failed call is retried, after what delay, and with which final error."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def draining() -> UnavailableError:
         (UnavailableError("refused", retried=True), True, False),
     ],
 )
-def test_the_class_of_the_error_decides_about_a_retry(
+def test_the_error_class_determines_whether_to_retry(
     error: MicroosError, idempotent: bool, again: bool
 ) -> None:
     assert (FailingCall(idempotent=idempotent).fail(error) is not None) == again
@@ -91,7 +91,7 @@ def test_the_first_retry_is_immediate_if_there_is_another_instance() -> None:
     assert FailingCall().fail(refused()) == 0.0
 
 
-def test_a_single_instance_is_retried_after_a_pause() -> None:
+def test_a_single_instance_is_retried_after_a_delay() -> None:
     pause = FailingCall(has_untried=False).fail(refused())
 
     assert pause is not None
@@ -99,7 +99,7 @@ def test_a_single_instance_is_retried_after_a_pause() -> None:
 
 
 @given(st.integers(0, 10_000))
-def test_later_pauses_have_full_jitter_below_a_ceiling_that_doubles(seed: int) -> None:
+def test_later_delays_use_exponential_backoff_with_full_jitter(seed: int) -> None:
     call = FailingCall(retry=Retry(attempts=9, budget=1.0))
     call.random = random.Random(seed)
 
@@ -134,7 +134,7 @@ def test_without_a_retry_policy_there_is_one_attempt() -> None:
     assert FailingCall(retry=None).fail(refused()) is None
 
 
-def test_the_callee_sets_the_minimum_pause() -> None:
+def test_the_callee_sets_the_minimum_delay() -> None:
     assert FailingCall().fail(OverloadedError("full", retry_after=0.7)) == 0.7
 
 
@@ -159,7 +159,7 @@ def test_there_is_no_retry_after_the_deadline() -> None:
     assert call.budget.used == 0
 
 
-def test_a_pause_beyond_the_deadline_ends_the_call_without_cost_to_the_budget() -> None:
+def test_a_delay_beyond_the_deadline_ends_the_call_without_cost_to_the_budget() -> None:
     call = FailingCall(deadline=1e-9, has_untried=False)
 
     assert call.fail(refused()) is None
@@ -175,7 +175,7 @@ def test_an_empty_budget_ends_the_retries() -> None:
     assert pauses[RESERVE] is None
 
 
-def test_refusals_by_draining_instances_cost_neither_budget_nor_attempts() -> None:
+def test_rejections_by_draining_instances_cost_neither_budget_nor_attempts() -> None:
     call = FailingCall(retry=Retry(attempts=2, budget=0.0))
 
     assert [call.fail(draining()) for _ in range(7)] == [0.0] * 7
@@ -223,7 +223,7 @@ def test_a_deadline_after_an_uncertain_attempt_is_an_uncertain_deadline() -> Non
     assert ending.reason == "deadline"
 
 
-def test_an_answer_after_an_uncertain_attempt_is_unchanged() -> None:
+def test_a_response_after_an_uncertain_attempt_is_unchanged() -> None:
     call, answer = FailingCall(), RemoteError("raised")
     call.fail(lost())
 

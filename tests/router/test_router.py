@@ -1,4 +1,4 @@
-"""`node.router`: policies by pattern, statistics, and the removal of old state."""
+"""`node.router`: policies by pattern, statistics, and cleanup of stale state."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ async def test_the_last_dot_separates_service_and_function(autojump_clock: MockC
 @pytest.mark.parametrize(
     "pattern", ["", "shop", "shop.", ".buy", "*.buy", "**", "shop.b*", "*.*", "s*.buy"]
 )
-def test_an_invalid_pattern_is_refused(pattern: str) -> None:
+def test_an_invalid_pattern_is_rejected(pattern: str) -> None:
     with pytest.raises(ValueError, match=r"use SERVICE\.FUNCTION"):
         router_on(FakeKernel(range(0))).apply(pattern, Policy())
 
 
-def test_an_invalid_policy_is_refused() -> None:
+def test_an_invalid_policy_is_rejected() -> None:
     with pytest.raises(TypeError, match="must be a Policy"):
         router_on(FakeKernel(range(0))).apply("*", Retry())  # type: ignore[arg-type]
 
@@ -212,7 +212,7 @@ async def test_an_instance_may_leave_during_a_call(autojump_clock: MockClock) ->
     assert router.statistics().instances[0].in_flight == 0
 
 
-async def test_idle_endpoints_are_removed_at_the_limit(
+async def test_idle_endpoints_are_evicted_at_the_limit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(limits, "ROUTER_ENDPOINTS", 3)
@@ -236,7 +236,7 @@ async def test_idle_endpoints_are_removed_at_the_limit(
     assert "shop.slow" in names
 
 
-async def test_calls_to_too_many_endpoints_at_once_are_refused(
+async def test_concurrent_calls_to_too_many_endpoints_are_rejected(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(limits, "ROUTER_ENDPOINTS", 2)

@@ -1,4 +1,4 @@
-"""Splits between versions: exact and sticky shares, and calls that select instances."""
+"""Traffic splits between versions: exact and sticky shares, and calls that select instances."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_version_gets_its_exact_share_and_keeps_its_keys() -> None:
         assert abs(len(keys) / len(KEYS) - percent / 100) <= (0.015 if 0 < percent < 100 else 0)
     assert found[1] < found[50] < found[60] < found[99]
     assert 0.085 <= len(found[60] - found[50]) / len(KEYS) <= 0.115
-    # Nodes and their restarts agree, because only service and key decide.
+    # All nodes agree, even across restarts, because the result depends only on service and key.
     assert [number for number in range(8) if KEYS[number] in found[50]] == [0, 2, 6, 7]
     plain = TrafficSplit("shop", {"2": 0.5})
     generator = random.Random(1)

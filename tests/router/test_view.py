@@ -1,4 +1,4 @@
-"""The view of a service: an attempt reports one outcome to the pick and the circuit breaker."""
+"""The service view: each attempt reports one outcome to the load balancer and circuit breaker."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Shop:
         self.view.sync([instance(n) for n in range(count)], callers=1)
 
     def set_health(self, *health: str) -> None:
-        """Set the health of each instance. `suspect` is a state of its member instead."""
+        """Set the health of each instance. `suspect` sets the state of its member instead."""
         instances = [
             msgspec.structs.replace(instance(n), state="suspect")
             if each == "suspect"
@@ -87,14 +87,15 @@ def test_keys_without_a_quorum_do_not_block_the_calls_for_other_keys() -> None:
     error._load = IDLE  # Raised by the handler.
     shop.attempt(0, error)
 
-    assert {shop.choose() for _ in range(50)} == {1}  # It may be cut off from the others.
+    # The instance may be partitioned from the others.
+    assert {shop.choose() for _ in range(50)} == {1}
 
     shop.attempt(1, error)
     assert shop.choose() in (0, 1)
 
 
 @pytest.mark.parametrize("count", [2, 5])
-def test_an_instance_whose_circuit_closes_gets_its_calls_back_slowly(count: int) -> None:
+def test_an_instance_whose_circuit_closes_gets_a_slow_start(count: int) -> None:
     shop = Shop(count, breaker=Breaker(consecutive=1))
     for number in range(1, count):
         shop.attempt(number, IDLE)
@@ -138,7 +139,7 @@ def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     assert shop.buy.circuits.all_healthy
 
 
-def test_the_refusal_of_an_overloaded_instance_counts_half() -> None:
+def test_the_rejection_of_an_overloaded_instance_counts_half() -> None:
     shop = Shop(3)
 
     for _ in range(9):
@@ -171,7 +172,7 @@ def test_if_all_breakers_are_open_no_instance_is_chosen() -> None:
         shop.choose()
 
 
-def test_an_instance_that_can_be_reached_again_is_called_at_once() -> None:
+def test_an_instance_that_can_be_reached_again_is_called_immediately() -> None:
     shop = Shop(2)
     gone = [msgspec.structs.replace(instance(n), state="unreachable") for n in range(2)]
     shop.view.sync(gone, callers=1)
@@ -197,7 +198,7 @@ def test_unknown_services_and_services_without_instances_have_different_reasons(
         assert caught.value.reason == reason
 
 
-def test_a_wrong_name_of_a_service_gets_a_suggestion() -> None:
+def test_a_misspelled_service_name_gets_a_suggestion() -> None:
     unknown = Shop(0)
     for known, advice in (("shops", "did you mean 'shops'"), ("mail", "check its name")):
         unknown.view.services = ["stock", known]
@@ -240,7 +241,7 @@ def test_an_instance_with_a_warning_gets_half_as_many_calls(
 
     counts = Counter(shop.choose() for _ in range(8000))
 
-    # In turn, the others share the calls that it does not get: 1/7 instead of 1/8.
+    # With round robin the others share the calls that it skips, so it gets 1/7 instead of 1/8.
     assert 0.115 < counts[1] / 8000 < 0.155
     shop.set_health(*["warning"] * 4)
     assert min(Counter(shop.choose() for _ in range(400)).values()) > 70
@@ -294,7 +295,7 @@ def test_calls_leave_their_region_only_without_a_usable_instance() -> None:
     assert chosen(shop_at("asia/a")) == {0, 1, 2, 3, 4, 5}
 
 
-def test_calls_of_an_overloaded_region_go_to_another_one() -> None:
+def test_calls_from_an_overloaded_region_spill_over_to_another_one() -> None:
     shop = shop_at("eu/a")
     for number in (0, 1):
         shop.attempt(number, OverloadedError("full", reason="shed", retry_after=0.1))

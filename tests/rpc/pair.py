@@ -15,9 +15,9 @@ class InFlight(NamedTuple):
 
     pending: int
     running: int
-    """Including those whose body is incomplete."""
+    """Includes calls whose body is incomplete."""
     arriving_bytes: int
-    """Bytes received of incomplete bodies."""
+    """The bytes received so far for incomplete bodies."""
 
 
 def in_flight(core: RpcConnection) -> InFlight:
@@ -26,14 +26,14 @@ def in_flight(core: RpcConnection) -> InFlight:
 
 
 def drain(core: RpcConnection, now: float = 100.0) -> RpcEffects:
-    """Return the effects of a connection whose link takes everything."""
+    """Return the effects of a connection whose link applies no backpressure."""
     while core.is_blocked:
         core.resume(now)
     return core.take()
 
 
 class Side:
-    """One end of the link: its core, and the frames it has sent that have not arrived."""
+    """One end of the link: its core and its in-flight frames."""
 
     def __init__(self, first_id: int) -> None:
         self.core = RpcConnection(count(first_id), same_clock=True)
@@ -46,7 +46,7 @@ class Side:
         return list(effects.events)
 
     def lose_link(self) -> None:
-        """Lose the link, and all frames that have not arrived."""
+        """Drop the link and all in-flight frames."""
         self.frames.clear()
         self.core.end()
 

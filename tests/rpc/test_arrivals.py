@@ -44,7 +44,7 @@ def test_a_gap_between_chunks_is_detected() -> None:
 
 
 @pytest.mark.parametrize(("offset", "data"), [(0, b"ab"), (1, b"bc"), (2, b"cdefg"), (5, b"xx")])
-def test_a_repeated_or_excessive_chunk_breaks_the_protocol(offset: int, data: bytes) -> None:
+def test_a_duplicate_or_excess_chunk_violates_the_protocol(offset: int, data: bytes) -> None:
     arrivals = begun()
 
     with pytest.raises(RemoteProtocolError, match=r"expected bytes 2\.\.6"):
@@ -54,7 +54,7 @@ def test_a_repeated_or_excessive_chunk_breaks_the_protocol(offset: int, data: by
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_first_frame_with_the_whole_body_is_refused(size: int) -> None:
+def test_a_first_frame_with_the_whole_body_is_rejected(size: int) -> None:
     with pytest.raises(RemoteProtocolError, match="first chunk"):
         begun(size)
 

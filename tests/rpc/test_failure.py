@@ -62,7 +62,7 @@ def test_a_remote_error_keeps_type_id_and_traceback() -> None:
     assert sent_and_decoded(RemoteError("'x'", **facts)).facts == facts
 
 
-def test_an_error_whose_text_raises_is_sent_by_its_class_name() -> None:
+def test_an_error_whose_str_raises_is_sent_by_its_class_name() -> None:
     class Odd(RejectedError):
         def __str__(self) -> str:
             raise ValueError("no text")
@@ -88,10 +88,10 @@ def test_retry_after_is_kept_as_a_fact() -> None:
 
 
 class OutOfStock(RejectedError):
-    """Defined by a user."""
+    """An application-defined error."""
 
 
-def test_a_users_subclass_arrives_as_itself() -> None:
+def test_an_application_subclass_arrives_as_itself() -> None:
     assert type(sent_and_decoded(OutOfStock("none left", reason="stock"))) is OutOfStock
 
 
@@ -154,7 +154,7 @@ def test_an_unknown_class_arrives_as_microos_error() -> None:
     assert arrived.reason == "new"
 
 
-def test_facts_of_unsupported_types_arrive_as_text() -> None:
+def test_facts_of_unsupported_types_arrive_as_strings() -> None:
     facts: dict[str, Any] = {"address": Address("h", 1), "huge": 2**64, "many": (1, 2)}
 
     assert sent_and_decoded(MicroosError("x", **facts)).facts == {
@@ -165,7 +165,7 @@ def test_facts_of_unsupported_types_arrive_as_text() -> None:
     assert "two" in str(sent_and_decoded(SettingsError(["one", "two"])).facts["errors"])
 
 
-def test_long_texts_are_truncated_and_excess_facts_dropped() -> None:
+def test_long_strings_are_truncated_and_excess_facts_dropped() -> None:
     many: dict[str, Any] = {f"f{n}": n for n in range(99)}
     error = MicroosError("é" * 9999, traceback="x" * 99_999, **many)
 

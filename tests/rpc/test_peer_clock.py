@@ -1,4 +1,4 @@
-"""A handler gets its caller's remaining time, whatever the transit time and the two clocks."""
+"""A handler gets its caller's remaining time, regardless of transit time and clock offset."""
 
 from __future__ import annotations
 

@@ -55,10 +55,10 @@ def sent(core: RpcConnection) -> list[Frame]:
     return [decode_frame(frame) for frame in drain(core).frames]
 
 
-# Calls and answers.
+# Calls and responses.
 
 
-def test_a_call_is_answered() -> None:
+def test_a_call_gets_a_response() -> None:
     pair = Pair()
     id = pair.a.core.call(
         "s.f", b"question", deadline=101.0, now=100.0, attempt=2, metadata={"k": "v"}
@@ -100,7 +100,7 @@ def test_both_sides_may_use_the_same_ids() -> None:
     assert in_flight(pair.a.core).pending == 1
 
 
-def test_answers_may_arrive_in_any_order() -> None:
+def test_responses_may_arrive_in_any_order() -> None:
     pair = Pair()
     ids = [pair.call(), pair.call(), pair.call()]
     pair.deliver_to_b()
@@ -111,7 +111,7 @@ def test_answers_may_arrive_in_any_order() -> None:
     assert pair.deliver_to_a() == [ResponseFrame(id, None, 0, b"%d" % id) for id in reversed(ids)]
 
 
-def test_only_the_first_answer_is_sent() -> None:
+def test_only_the_first_response_is_sent() -> None:
     pair = Pair()
     pair.call()
     id = incoming(pair.deliver_to_b()).id
@@ -288,7 +288,7 @@ def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
     assert pair.b.core.take() is NOTHING
 
 
-def test_a_call_that_arrives_without_time_left_is_refused() -> None:
+def test_a_call_that_arrives_without_time_left_is_rejected() -> None:
     core = RpcConnection(count(1))
 
     core.receive(encode(CallFrame(1, "s.f", 0, 1, None, 0, b"")), 100.0)
@@ -299,7 +299,7 @@ def test_a_call_that_arrives_without_time_left_is_refused() -> None:
     assert core.deadline == inf
 
 
-def test_an_answer_after_the_deadline_but_before_wake_counts() -> None:
+def test_a_response_after_the_deadline_but_before_wake_counts() -> None:
     pair = Pair()
     id = pair.call(timeout=1.0)
     pair.deliver_to_b()
@@ -327,7 +327,7 @@ def test_a_cancelled_call_stops_its_handler() -> None:
     assert pair.a.core.take() is NOTHING
 
 
-def test_an_answer_to_a_cancelled_call_is_dropped() -> None:
+def test_a_response_to_a_cancelled_call_is_dropped() -> None:
     pair = Pair()
     id = pair.call()
     pair.deliver_to_b()
@@ -379,7 +379,7 @@ def test_a_long_body_is_sent_as_one_frame_and_chunks() -> None:
     assert max(map(len, frames)) <= limits.RPC_FRAME_MAX
 
 
-def test_a_call_that_is_too_large_is_refused_and_the_connection_continues() -> None:
+def test_a_call_that_is_too_large_is_rejected_and_the_connection_continues() -> None:
     pair = Pair()
     size = limits.RPC_BODY_MAX + 1
 
@@ -406,7 +406,7 @@ def test_a_result_that_is_too_large_fails_its_call() -> None:
     assert failure.load == LOAD
 
 
-def test_an_answer_that_announces_too_many_bytes_fails_its_call() -> None:
+def test_a_response_that_announces_too_many_bytes_fails_its_call() -> None:
     pair = Pair()
     id = pair.call()
     pair.a.take()
@@ -443,7 +443,7 @@ def test_a_call_that_expires_before_its_body_is_complete_does_not_start() -> Non
     assert pair.b.core.take() is NOTHING
 
 
-def test_a_call_whose_body_is_complete_after_the_deadline_is_refused() -> None:
+def test_a_call_whose_body_is_complete_after_the_deadline_is_rejected() -> None:
     pair = Pair()
     id = pair.call(LONG, timeout=1.0)
     effects = drain(pair.a.core)
@@ -472,7 +472,7 @@ def test_a_call_that_lost_a_chunk_fails_as_not_executed() -> None:
     assert failure.error.reason == "connection_lost"
 
 
-def test_a_call_whose_answer_lost_a_chunk_is_uncertain() -> None:
+def test_a_call_whose_response_lost_a_chunk_is_uncertain() -> None:
     pair = Pair()
     id = pair.call()
     pair.deliver_to_b()
@@ -488,7 +488,7 @@ def test_a_call_whose_answer_lost_a_chunk_is_uncertain() -> None:
     pair.a.core.check()
 
 
-def test_incomplete_calls_beyond_the_memory_limit_are_refused() -> None:
+def test_incomplete_calls_beyond_the_memory_limit_are_rejected() -> None:
     core, piece = RpcConnection(count(1)), b"x" * limits.RPC_CHUNK
     size = 256 * len(piece) + 1
 
@@ -536,7 +536,7 @@ def test_a_call_of_which_a_chunk_could_not_be_sent_is_cancelled() -> None:
     assert in_flight(pair.b.core).running == 0
 
 
-def test_an_answer_that_could_not_be_sent_is_dropped() -> None:
+def test_a_response_that_could_not_be_sent_is_dropped() -> None:
     pair = Pair()
     pair.call()
     pair.deliver_to_b()
@@ -582,7 +582,7 @@ def test_a_lost_link_ends_the_calls_of_both_directions() -> None:
     pair.a.core.check()
 
 
-# Violations of the protocol.
+# Protocol violations.
 
 
 @pytest.mark.parametrize(
@@ -599,7 +599,7 @@ def test_a_lost_link_ends_the_calls_of_both_directions() -> None:
         [ResponseFrame(1, None, 9, b"x"), ChunkFrame(1, False, 0, b"x")],
     ],
 )
-def test_impossible_sequences_of_frames_break_the_protocol(frames: list[Frame]) -> None:
+def test_impossible_sequences_of_frames_violate_the_protocol(frames: list[Frame]) -> None:
     core = RpcConnection(count(1))
     core.call("s.f", b"", deadline=109.0, now=100.0)
     *before, last = map(encode, frames)
@@ -641,7 +641,7 @@ def test_errors_name_the_endpoint_and_a_remedy() -> None:
 # Tokens.
 
 
-def test_a_token_travels_once_per_link() -> None:
+def test_a_token_is_sent_once_per_link() -> None:
     pair, token = Pair(), "x" * 500
 
     def call() -> tuple[str, int]:
@@ -668,7 +668,7 @@ def test_a_callee_that_has_lost_a_token_gets_it_with_the_next_call() -> None:
         return pair.deliver_to_b()
 
     call()
-    # The callee alone has noticed that a link was lost.
+    # Only the callee has noticed that the link was lost.
     pair.b.core = RpcConnection(count(1), same_clock=True)
 
     assert call() == []

@@ -48,7 +48,7 @@ frames = st.one_of(
 
 
 class Victim:
-    """A connection that also makes calls, and whose handlers sometimes answer or fail."""
+    """A connection that also makes calls, and whose handlers sometimes respond or fail."""
 
     def __init__(self) -> None:
         self.core = RpcConnection(count(1))
@@ -74,7 +74,7 @@ class Victim:
 
 
 @pytest.mark.seeds(20)
-def test_nonsense_raises_only_protocol_errors(seed: int) -> None:
+def test_malformed_input_raises_only_protocol_errors(seed: int) -> None:
     rng, victim = Random(seed), Victim()
     nonsense = MessageFuzzer(rng, lambda: range(6))
     for _ in range(300):
@@ -101,7 +101,7 @@ def test_random_valid_frames_raise_only_protocol_errors(
     places=st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), max_size=3),
     end=st.integers(0, 100),
 )
-def test_damaged_and_arbitrary_bytes_raise_only_protocol_errors(
+def test_corrupt_and_arbitrary_bytes_raise_only_protocol_errors(
     frame: Frame, noise: bytes, places: list[tuple[int, int]], end: int
 ) -> None:
     victim = Victim()
@@ -125,7 +125,7 @@ def test_fields_of_wrong_types_raise_only_protocol_errors(
     fields = msgspec.to_builtins(frame, builtin_types=(bytes,))
     fields[place % len(fields)] = value
 
-    with suppress(OverflowError):  # MessagePack has no such integer, so it cannot be sent.
+    with suppress(OverflowError):  # MessagePack can't represent this integer, so it can't be sent.
         victim.receive(encode(fields))
     victim.act(2)
 

@@ -115,7 +115,7 @@ def test_another_msgpack_library_preserves_random_frames(frame: CallFrame | Fail
         [8, 1],
     ],
 )
-def test_values_out_of_range_break_the_protocol(wrong: list[Any]) -> None:
+def test_values_out_of_range_violate_the_protocol(wrong: list[Any]) -> None:
     with pytest.raises(RemoteProtocolError, match="expected"):
         decode_frame(encode(wrong))
 

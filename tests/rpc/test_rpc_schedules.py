@@ -1,4 +1,6 @@
-"""Random schedules of two connections: each call ends once, with its answer or a true error."""
+"""Random schedules on two connections: each call ends once, with its response or an accurate
+error.
+"""
 
 from __future__ import annotations
 
@@ -36,16 +38,16 @@ class End:
 
     def __init__(self, name: bytes) -> None:
         self.name = name
-        # Both sides use the same ids, because the protocol must not need distinct ones.
+        # Both sides use the same IDs, because the protocol must not need distinct ones.
         self.side = Side(1)
         self.open: dict[int, bytes] = {}
-        """Tags of the outgoing calls without an outcome, by id."""
+        """The tags of pending outgoing calls, by ID."""
         self.endless: set[int] = set()
         """Outgoing calls without a deadline."""
         self.not_executed: list[bytes] = []
         """Tags of outgoing calls that failed with `UnavailableError`."""
         self.handlers: dict[int, bytes] = {}
-        """Tags of the incoming calls whose handler runs, by id."""
+        """The tags of incoming calls whose handler is running, by ID."""
         self.started: set[bytes] = set()
         """Tags of all incoming calls whose handler was started."""
 
@@ -59,9 +61,9 @@ class Walk:
         self.now = self.random.choice([0.0, 100.0, 1e6 / 3])
         self.calls = 0
         self.refused = 0
-        """Number of frames that could not be sent."""
+        """The number of frames that couldn't be sent."""
         self.seen: Counter[str] = Counter()
-        """Number of events by kind."""
+        """The number of events of each kind."""
         steps: dict[Callable[[End, End], None], float] = {
             self.call: 10,
             self.take: self.random.choice([3, 10]),
@@ -195,7 +197,7 @@ class Walk:
             assert statistics.pending <= len(end.open)
 
     def finish(self) -> None:
-        """Deliver all frames, answer all calls, and let the others expire."""
+        """Deliver all frames, respond to all running calls, and let the rest expire."""
         a, b = self.ends
         for _ in range(self.calls):
             for end, other in ((a, b), (b, a)):
@@ -233,7 +235,7 @@ UncertainError deadline
 
 
 @pytest.mark.slow
-def test_each_call_ends_once_with_its_answer_or_a_true_error(
+def test_each_call_ends_once_with_its_response_or_an_accurate_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "RPC_TOKENS", 5)
@@ -245,7 +247,7 @@ def test_each_call_ends_once_with_its_answer_or_a_true_error(
         for _ in range(400):
             walk.step()
         walk.finish()
-        # If the link refused the answer, a call without a deadline never ends.
+        # If the link rejected the response, a call without a deadline never ends.
         for end in walk.ends:
             assert end.open.keys() <= (end.endless if walk.refused else set())
         # Only a lost Cancel lets the callee count more calls than the caller does.

@@ -42,7 +42,7 @@ def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes 
     return caught.value.reason
 
 
-# Keys as texts.
+# Keys as strings.
 
 
 def test_keys_are_parsed_from_base64_and_hex() -> None:
@@ -72,11 +72,11 @@ def test_keys_with_equal_ids_are_rejected() -> None:
         parse_keys(",".join(map(format_key, (other, A, key))))
 
 
-# Sealing.
+# Encryption.
 
 
 @given(boots, counters, st.binary(), st.binary())
-def test_seal_matches_aes_gcm_with_an_hkdf_subkey(
+def test_encryption_matches_aes_gcm_with_an_hkdf_subkey(
     boot: BootId, counter: int, head: bytes, payload: bytes
 ) -> None:
     info = b"microos gossip 1" + boot.to_bytes(8, "big")
@@ -98,14 +98,14 @@ def test_datagram_with_a_flipped_bit_is_rejected(payload: bytes, data: st.DataOb
         wire.unpack_datagram(bytes(packet), 5, keyring())
 
 
-def test_opening_requires_key_label_sender_and_header() -> None:
+def test_decryption_requires_key_label_sender_and_header() -> None:
     assert reason_of(keyring(B), keyring(A)) == "unknown_key"
     assert reason_of(keyring(A, label="other"), keyring(A)) == "forged"
     assert reason_of(keyring(A), keyring(A), sender=8) == "forged"
     assert reason_of(keyring(A), keyring(A), head=b"dead") == "forged"
 
 
-def test_plain_and_sealed_nodes_reject_each_other() -> None:
+def test_unencrypted_and_encrypted_nodes_reject_each_other() -> None:
     plain = wire.pack_datagram(5, BootId(7), 1, b"x")
     sealed = wire.pack_datagram(5, BootId(7), 1, b"x", keyring())
 
@@ -118,7 +118,7 @@ def test_plain_and_sealed_nodes_reject_each_other() -> None:
     assert len(sealed) == limits.DATAGRAM_HEADER + 1 + limits.DATAGRAM_TAG
 
 
-def test_another_key_with_the_same_id_does_not_open() -> None:
+def test_another_key_with_the_same_id_does_not_decrypt() -> None:
     twin = next(
         key
         for number in range(5000)
@@ -226,7 +226,7 @@ def test_replay_window_matches_a_set_of_accepted_counters(
             known.add(counter)
 
 
-def test_the_least_recent_sender_is_removed_first() -> None:
+def test_the_least_recent_sender_is_evicted_first() -> None:
     replays = ReplayWindows()
 
     for boot in range(1, limits.SENDERS_MAX + 2):

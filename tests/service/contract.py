@@ -1,4 +1,4 @@
-"""Types and remotes that the services of the examples share."""
+"""Types and remotes shared by the example services."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def test_closing_one_node_keeps_the_other_open() -> None:
         with open_now("one"):
             assert current_node() == "one"
 
-        # Registered once, although opened twice. So the first `closed` removes it.
+        # It is registered once despite being opened twice, so the first `closed` removes it.
         with pytest.raises(RuntimeError):
             current_node()
 
@@ -69,7 +69,7 @@ def test_the_end_of_a_nested_call_restores_the_outer_one() -> None:
         assert outer.deadline == 7.0
 
     assert current_deadline.get() is None
-    assert inner.deadline == inf  # A task that the handler has started may go on.
+    assert inner.deadline == inf  # A task started by the handler may outlive it.
 
 
 def test_current_call_raises_outside_a_handler() -> None:

@@ -57,7 +57,7 @@ ORDER = Order("o1", "visa", 3)
 MAP = {"id": "o1", "card": "visa", "total_cents": 3}
 
 
-# Functions that cannot be endpoints.
+# Functions that can't be endpoints.
 
 
 async def untyped(order, count: int) -> None: ...  # type: ignore[no-untyped-def] # noqa: ANN001
@@ -126,12 +126,14 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
         (Order, "a handler must be a function"),
     ],
 )
-def test_an_invalid_handler_is_refused_when_declared(handler: Callable[..., Any], why: str) -> None:
+def test_an_invalid_handler_is_rejected_when_declared(
+    handler: Callable[..., Any], why: str
+) -> None:
     with pytest.raises(TypeError, match=why):
         endpoint(handler)
 
 
-def test_a_name_too_long_is_refused() -> None:
+def test_an_overlong_name_is_rejected() -> None:
     with pytest.raises(ValueError, match="at most 128 characters"):
         Endpoint("s" * 124, place)
 
@@ -140,7 +142,7 @@ def test_a_name_too_long_is_refused() -> None:
 
 
 @pytest.mark.parametrize("arguments", [(), (ORDER, 1, None, 4)])
-def test_a_wrong_number_of_arguments_is_refused_at_the_caller(arguments: tuple[Any, ...]) -> None:
+def test_a_wrong_number_of_arguments_is_rejected_at_the_caller(arguments: tuple[Any, ...]) -> None:
     with pytest.raises(
         TypeError, match=rf"shop\.place: expected 1 to 3 arguments, got {len(arguments)}"
     ):
@@ -153,7 +155,7 @@ def test_a_wrong_number_of_arguments_is_refused_at_the_caller(arguments: tuple[A
 
 
 @pytest.mark.parametrize("given", [(ORDER,), (ORDER, 2), (ORDER, 2, "gift"), (ORDER, 2, None)])
-def test_arguments_are_decoded_without_those_left_to_their_defaults(
+def test_arguments_left_at_their_defaults_are_omitted(
     given: tuple[Any, ...],
 ) -> None:
     assert PLACE.arguments(PLACE.encode(given)) == given
@@ -204,7 +206,7 @@ def test_a_range_in_the_type_is_checked() -> None:
         LIMITED.arguments(LIMITED.encode((0,)))
 
 
-def test_a_recursive_argument_is_decoded_and_one_too_deep_is_refused() -> None:
+def test_a_recursive_argument_is_decoded_and_one_too_deep_is_rejected() -> None:
     small = Tree("a", [Tree("b"), Tree("c", [Tree("d")])])
     deep = b"\x91" + b"\x82\xa4name\xa1x\xa8children\x91" * 100_000 + b"\xc0"
 
@@ -243,12 +245,12 @@ def test_a_result_is_encoded_and_decoded(declared: Endpoint, value: object) -> N
         (NOTHING, 1),
     ],
 )
-def test_a_result_of_another_type_is_refused(declared: Endpoint, value: object) -> None:
+def test_a_result_of_another_type_is_rejected(declared: Endpoint, value: object) -> None:
     with pytest.raises(TypeError, match=r"the handler declares its result as .+, but"):
         declared.result(value)
 
 
-def test_an_answer_of_another_type_names_both_declarations() -> None:
+def test_a_response_of_another_type_names_both_declarations() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         PLACE.decode(encode(3))
 
@@ -258,7 +260,7 @@ def test_an_answer_of_another_type_names_both_declarations() -> None:
     )
 
 
-def test_a_result_that_cannot_be_encoded_is_refused() -> None:
+def test_a_result_that_cannot_be_encoded_is_rejected() -> None:
     with pytest.raises(TypeError, match="does not fit into 64 bits"):
         PLACE.result(Receipt("o1", 2**70))
 

@@ -1,4 +1,4 @@
-"""The first examples of the documentation. They must run, and pass `mypy --strict`."""
+"""The introductory examples from the documentation, which must run and pass `mypy --strict`."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def test_a_declared_handler_is_still_an_ordinary_function() -> None:
     assert place.__doc__ == "Charge the card and confirm the order."
 
 
-async def test_mypy_and_the_callee_refuse_a_wrong_argument() -> None:
+async def test_mypy_and_the_callee_reject_a_wrong_argument() -> None:
     node = Node(payments)
 
     with pytest.raises(RejectedError, match="argument 'order_id' is not a valid str"):

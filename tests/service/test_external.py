@@ -14,7 +14,7 @@ from microos.testing._daemons import eventually
 
 
 class Billing(BaseHTTPRequestHandler):
-    """Answers /v1/healthz only."""
+    """Serves only /v1/healthz."""
 
     def do_GET(self) -> None:
         self.send_response(200 if self.path == "/v1/healthz" else 503)
@@ -63,5 +63,5 @@ def test_external_service_needs_an_http_url(url: str) -> None:
         microos.Service.external("billing", url)
 
 
-def test_external_service_without_a_port_uses_that_of_its_scheme() -> None:
+def test_external_service_without_a_port_uses_the_default_of_its_scheme() -> None:
     assert microos.Service.external("billing", "https://billing")._address.port == 443

@@ -1,4 +1,4 @@
-"""The adaptive limit of a service, without a node."""
+"""A service's adaptive concurrency limit, without a node."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ def test_a_contract_has_the_name_and_the_timeout_declared() -> None:
 
 
 @pytest.mark.parametrize("callee", [print, "payments.charge", None, orders])
-def test_an_invalid_callee_is_refused_with_advice(callee: object) -> None:
+def test_an_invalid_callee_is_rejected_with_advice(callee: object) -> None:
     with pytest.raises(TypeError, match=r'pass microos\.remote\("service\.function", returns='):
         contract_of(callee)
 
@@ -78,12 +78,12 @@ def endless() -> list[Any]:
 
 
 @pytest.mark.parametrize("value", [threading.Lock(), 1j, 2**70, "\ud800", endless(), object()])
-def test_an_argument_that_cannot_be_encoded_is_refused(value: object) -> None:
+def test_an_argument_that_cannot_be_encoded_is_rejected(value: object) -> None:
     with pytest.raises(TypeError, match=r"payments\.charge: cannot encode the value"):
         contract_of(charge).encode((value,))
 
 
-def test_an_answer_of_another_type_names_both_declarations() -> None:
+def test_a_response_of_another_type_names_both_declarations() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         contract_of(charge).decode(msgspec.msgpack.encode({"order_id": 1}))
 
@@ -95,19 +95,19 @@ def test_an_answer_of_another_type_names_both_declarations() -> None:
 
 
 @pytest.mark.parametrize("name", ["charge", ".charge", "payments.", "", "p." + "c" * 128])
-def test_a_name_without_service_and_function_is_refused(name: str) -> None:
+def test_a_name_without_service_and_function_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match=r"form service\.function with at most 128"):
         remote(name, returns=int)
 
 
 @pytest.mark.parametrize("timeout", [0.0, -1.0, float("nan")])
-def test_a_timeout_that_is_not_positive_is_refused(timeout: float) -> None:
+def test_a_timeout_that_is_not_positive_is_rejected(timeout: float) -> None:
     with pytest.raises(ValueError, match="the timeout must be positive or inf"):
         remote("a.b", returns=int, timeout=timeout)
 
 
 @pytest.mark.parametrize("returns", [object, Order | Receipt, threading.Thread])
-def test_a_result_that_cannot_be_decoded_is_refused_when_declared(returns: Any) -> None:
+def test_a_result_that_cannot_be_decoded_is_rejected_when_declared(returns: Any) -> None:
     with pytest.raises(TypeError, match=r"a\.b: the type .* is not supported"):
         remote("a.b", returns=returns)
 

@@ -45,7 +45,7 @@ def test_an_endpoint_with_a_scope_cannot_be_public() -> None:
         async def transfer(amount: int) -> None: ...
 
 
-def test_a_second_endpoint_of_the_same_name_is_refused() -> None:
+def test_a_second_endpoint_of_the_same_name_is_rejected() -> None:
     service = declared()
 
     async def place() -> None: ...
@@ -72,13 +72,13 @@ def test_a_service_name_has_1_to_128_characters(name: str) -> None:
         Service(name)
 
 
-def test_a_service_cannot_replace_endpoints_of_microos() -> None:
-    for name in ("microos", "microos.ring"):  # The store answers at `microos.kv`.
+def test_a_service_cannot_replace_built_in_endpoints() -> None:
+    for name in ("microos", "microos.ring"):  # The KV store is served at `microos.kv`.
         with pytest.raises(ValueError, match=f"service name '{name}' is reserved"):
             Service(name)
 
 
-def test_a_version_that_is_a_number_is_refused_at_once() -> None:
+def test_a_version_that_is_a_number_is_rejected_immediately() -> None:
     with pytest.raises(TypeError, match=r"service version must be a str, got float 1\.5"):
         Service("shop", version=cast(Any, 1.5))
 
@@ -113,7 +113,7 @@ async def two_texts(message: int, other: int) -> None: ...
 async def only_event(event: Event[Any]) -> None: ...
 
 
-def test_invalid_subscriptions_are_refused_when_declared() -> None:
+def test_invalid_subscriptions_are_rejected_when_declared() -> None:
     service = Service("mail")
 
     with pytest.raises(TypeError, match=r'write @service.on\("topic"\)'):
@@ -137,7 +137,7 @@ def test_invalid_subscriptions_are_refused_when_declared() -> None:
         service.on("order.*", durable=True, group="g" * 129)(two_texts)
 
 
-def test_invalid_checks_are_refused_when_declared() -> None:
+def test_invalid_checks_are_rejected_when_declared() -> None:
     service = Service("shop")
 
     @service.check
@@ -159,7 +159,7 @@ def test_invalid_checks_are_refused_when_declared() -> None:
     assert [check.name for check in service._checks.values()] == ["database"]
 
 
-def test_invalid_leader_tasks_are_refused_when_declared() -> None:
+def test_invalid_leader_tasks_are_rejected_when_declared() -> None:
     service = Service("shop")
 
     @service.leader_task

@@ -1,4 +1,4 @@
-"""Answering incoming calls: the context of a handler, its errors, and middleware."""
+"""Serving incoming calls: handler context, errors and middleware."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ seen: list[Any] = []
 
 
 class Broken(Exception):
-    """An exception whose text cannot be computed."""
+    """An exception whose `__str__` raises."""
 
     def __str__(self) -> str:
         raise ValueError
@@ -81,7 +81,7 @@ def sent(endpoint: str, *arguments: object, **facts: Any) -> Sent:
     return Sent(endpoint, msgspec.msgpack.encode(arguments), **facts)
 
 
-# The context of a handler.
+# Handler context.
 
 
 async def test_a_handler_has_a_current_node_call_and_deadline() -> None:
@@ -137,7 +137,7 @@ async def test_a_handler_is_not_called_with_wrong_arguments() -> None:
     assert seen == node.notes == []
 
 
-# Errors of handlers.
+# Handler errors.
 
 
 async def test_a_rejection_is_sent_unchanged() -> None:
@@ -212,7 +212,7 @@ async def test_the_traceback_is_sent_if_remote_traceback_is_on() -> None:
     assert "raise ERRORS[how]" in str(caught.value.facts["traceback"])
 
 
-async def test_the_texts_of_a_remote_error_are_bounded() -> None:
+async def test_the_strings_of_a_remote_error_are_bounded() -> None:
     node = Node(shop, remote_traceback=True)
 
     with pytest.raises(RemoteError) as caught:
@@ -232,7 +232,7 @@ async def test_a_result_of_another_type_is_a_remote_error() -> None:
 
 
 @pytest.mark.parametrize("middleware", [(), (lambda call, proceed: proceed(call),)])
-async def test_a_handler_can_be_cancelled_but_cannot_end_the_program(
+async def test_a_handler_can_be_cancelled_but_cannot_exit_the_process(
     middleware: tuple[Middleware, ...],
 ) -> None:
     node = Node(shop, middleware=middleware)
@@ -247,7 +247,7 @@ async def test_a_handler_can_be_cancelled_but_cannot_end_the_program(
         await node.send(sent("shop.fail", "exit"))
 
 
-async def test_a_refusal_in_a_nursery_of_the_handler_reaches_the_caller() -> None:
+async def test_a_rejection_in_a_nursery_of_the_handler_reaches_the_caller() -> None:
     with pytest.raises(RejectedError, match="sold out"):
         await Node(shop).send(sent("shop.buy"))
 
@@ -329,7 +329,7 @@ async def test_the_chain_is_composed_when_the_node_opens() -> None:
     assert seen[0] == "a in"
 
 
-def test_two_services_of_one_name_are_refused() -> None:
+def test_two_services_of_one_name_are_rejected() -> None:
     with pytest.raises(ValueError, match="two services are named 'shop'"):
         Node(shop, Service("shop"))
 

@@ -109,7 +109,7 @@ async def perform(wal: WriteAheadLog, disk: Disk, step: Step) -> None:
 
 
 def history(random: RandomSource, steps: int, state: State | None = None) -> list[Step]:
-    """Return a random history as Raft produces it: rising terms, truncation, snapshots."""
+    """Return a random history as Raft would produce it: rising terms, truncation and snapshots."""
     state = state or State()
     result: list[Step] = []
     while len(result) < steps:

@@ -26,7 +26,7 @@ from tests.storage.history import (
 
 
 class PowerLoss(Exception):
-    """Ends a process in the middle of a disk operation."""
+    """Kills a process in the middle of a disk operation."""
 
 
 class PowerLossAfter:
@@ -112,8 +112,8 @@ async def test_power_loss_during_recovery_preserves_acknowledged_state(seed: int
 
 
 @pytest.mark.seeds(20)
-async def test_changed_files_are_damaged_or_have_an_earlier_state(seed: int) -> None:
-    """Only the end of the log may be missing after a change, because it may be torn."""
+async def test_modified_files_are_reported_corrupt_or_recover_an_earlier_state(seed: int) -> None:
+    """Only the tail of the log may go missing, because it may have been torn."""
     generator = random.Random(seed)
     memory_disk = MemoryDisk()
     disk, states = memory_disk.attach(), [State()]
@@ -138,7 +138,7 @@ class TearAt(random.Random):
         self._byte = byte
 
     def random(self) -> float:
-        return 0.0  # Keep every name.
+        return 0.0  # Keep every directory entry.
 
     def shuffle(self, x: object) -> None:
         """Keep the order of the writes."""
@@ -148,7 +148,7 @@ class TearAt(random.Random):
 
 
 @pytest.mark.parametrize("byte", range(0, 512, 3))
-async def test_power_loss_while_repairing_a_torn_end_is_not_damage(byte: int) -> None:
+async def test_power_loss_while_repairing_a_torn_tail_is_not_corruption(byte: int) -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1)])

@@ -1,4 +1,4 @@
-"""Tests of the `Disk` interface, run on the real file system and on the in-memory disk."""
+"""Contract tests for the `Disk` interface, on the real file system and the in-memory disk."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ async def test_names_are_sorted(disk: Disk) -> None:
     assert list(await disk.names()) == ["a", "b", "c"]
 
 
-async def test_closed_file_refuses_writes(disk: Disk) -> None:
+async def test_closed_file_rejects_writes(disk: Disk) -> None:
     file = await disk.open("a", create=True)
     await file.close()
     await file.close()
@@ -114,7 +114,7 @@ async def test_closed_file_refuses_writes(disk: Disk) -> None:
         await file.write([b"x"], 0)
 
 
-async def test_closed_disk_refuses_all_operations(disk: Disk) -> None:
+async def test_closed_disk_rejects_all_operations(disk: Disk) -> None:
     file = await disk.open("a", create=True)
     await disk.close()
     await disk.close()

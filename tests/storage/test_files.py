@@ -1,4 +1,4 @@
-"""Small files are replaced atomically, and a quarantined node never votes under its old id."""
+"""Small files are replaced atomically, and a quarantined node never votes under its old ID."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ async def test_data_of_a_failed_sync_never_becomes_durable() -> None:
     assert memory_disk.durable()["a"] == bytes(4)
 
 
-async def test_full_disk_refuses_only_growth() -> None:
+async def test_full_disk_rejects_only_growth() -> None:
     memory_disk = MemoryDisk()
     await write_file(memory_disk, bytes(4))
     disk = memory_disk.attach()
@@ -116,7 +116,7 @@ async def test_full_disk_refuses_only_growth() -> None:
     assert memory_disk.durable() == {"a": b"abcd"}
 
 
-async def test_disk_refuses_writes_beyond_its_capacity() -> None:
+async def test_disk_rejects_writes_beyond_its_capacity() -> None:
     memory_disk = MemoryDisk()
     await write_file(memory_disk, bytes(4))
     disk = memory_disk.attach()

@@ -1,4 +1,4 @@
-"""The format of batches: each one is valid as a whole, torn, or damaged."""
+"""The batch format: each batch is either entirely valid, torn or corrupt."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def torn_write(data: bytes, offset: int, written: bytes, seed: int) -> bytes:
     st.lists(st.lists(records, min_size=1, max_size=2), min_size=1, max_size=3),
     st.data(),
 )
-def test_changed_byte_is_reported_as_damage(
+def test_changed_byte_is_reported_as_corruption(
     written: list[list[WalRecord]], data: st.DataObject
 ) -> None:
     whole = bytearray(segment(written))
@@ -95,8 +95,8 @@ def test_changed_byte_is_reported_as_damage(
     assert found == written or contents.corrupt_at is not None or zeroed
 
 
-def test_partly_zeroed_torn_end_is_not_damage() -> None:
-    """Regression test: power was lost again while a torn end was being zeroed."""
+def test_partly_zeroed_torn_tail_is_not_corruption() -> None:
+    """Regression test: power was lost again while a torn tail was being zeroed."""
     earlier = [[WalRecord(RecordKind.ENTRIES, b"x" * 100)]]
     start = len(segment(earlier, 0))
     torn = bytearray(segment(earlier))
@@ -111,7 +111,7 @@ def test_partly_zeroed_torn_end_is_not_damage() -> None:
         assert contents.end == start
 
 
-def test_a_value_that_looks_like_a_log_does_not_make_a_torn_end_damaged() -> None:
+def test_a_value_that_looks_like_a_log_does_not_make_a_torn_tail_corrupt() -> None:
     fake = encode_batch([WalRecord(RecordKind.HARD_STATE, b"x")], 1000, SALT)
     last = [WalRecord(RecordKind.ENTRIES, fake * 50), WalRecord(RecordKind.ENTRIES, fake * 50)]
     written = encode_batch(last, 2, SALT)
@@ -122,7 +122,7 @@ def test_a_value_that_looks_like_a_log_does_not_make_a_torn_end_damaged() -> Non
         assert (contents.corrupt_at, contents.end) == (None, len(earlier))
 
 
-def test_zeroed_sector_before_a_later_batch_is_damage() -> None:
+def test_zeroed_sector_before_a_later_batch_is_corruption() -> None:
     big = [WalRecord(RecordKind.ENTRIES, b"x" * 1200)]
     start = len(segment([big], 0))
     data = bytearray(segment([big, big, big]))
@@ -150,7 +150,7 @@ def test_header_round_trips() -> None:
 
 
 @pytest.mark.parametrize("offset", range(64))
-def test_damaged_header_is_rejected(offset: int) -> None:
+def test_corrupt_header_is_rejected(offset: int) -> None:
     data = bytearray(HEADER)
     data[offset] ^= 0x40
 

@@ -100,7 +100,7 @@ async def test_large_snapshot_round_trips() -> None:
     assert list(await read_snapshot(disk, MARK)) == chunks
 
 
-async def test_missing_snapshot_is_damage() -> None:
+async def test_missing_snapshot_is_corruption() -> None:
     disk = MemoryDisk().attach()
     await write_snapshot(disk, MARK, CHUNKS)
 
@@ -108,7 +108,7 @@ async def test_missing_snapshot_is_damage() -> None:
         await read_snapshot(disk, mark_of(10, 3))
 
 
-async def test_snapshot_with_another_mark_is_damage() -> None:
+async def test_snapshot_with_another_mark_is_corruption() -> None:
     disk = MemoryDisk().attach()
     name = await write_snapshot(disk, MARK, CHUNKS)
     await disk.rename(name, snapshot_name(mark_of(10, 3)))

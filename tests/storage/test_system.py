@@ -29,7 +29,7 @@ async def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
     await (await SystemDisk.acquire(tmp_path / "data")).close()
 
 
-async def test_a_directory_proves_the_end_of_its_last_process_unless_it_was_copied(
+async def test_a_directory_proves_that_its_last_process_exited_unless_it_was_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def predecessor_ended(name: str = "data") -> bool:

@@ -74,7 +74,7 @@ async def test_new_log_is_empty() -> None:
     assert segments_of(memory_disk) == 1
 
 
-async def test_batches_are_joined_into_one_sync() -> None:
+async def test_batches_are_coalesced_into_one_sync() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     hook = FailingOperations(memory_disk)
@@ -185,7 +185,7 @@ async def test_snapshot_ahead_of_the_log_discards_the_log() -> None:
     assert await restarted(memory_disk) == State(HardState(Term(2), NodeId(""), Index(5)), (), mark)
 
 
-async def test_commit_index_beyond_the_log_is_reduced() -> None:
+async def test_commit_index_beyond_the_log_is_clamped() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1, commit=9)])
@@ -225,7 +225,7 @@ async def test_full_disk_accepts_votes() -> None:
     assert found.hard_state == HardState(Term(2), OTHER, Index(0))
 
 
-async def test_refused_batches_can_be_retried() -> None:
+async def test_rejected_batches_can_be_retried() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     state = await fill_disk(memory_disk, wal)
@@ -244,7 +244,7 @@ async def test_refused_batches_can_be_retried() -> None:
     assert (found.hard_state.term, found.hard_state.vote) == (7, OTHER)
 
 
-async def test_vote_on_a_full_disk_does_not_commit_refused_entries() -> None:
+async def test_vote_on_a_full_disk_does_not_commit_rejected_entries() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     await fill_disk(memory_disk, wal)
@@ -253,12 +253,12 @@ async def test_vote_on_a_full_disk_does_not_commit_refused_entries() -> None:
 
     await wal.write([persist(term=3, commit=1)])
 
-    # The old entry 1 is still in the log. Only the refused one was committed.
+    # The old entry 1 is still in the log. Only the rejected one was committed.
     found = await restarted(memory_disk)
     assert found.hard_state == HardState(Term(3), NodeId(""), Index(0))
 
 
-async def test_votes_are_refused_once_the_reserve_is_full() -> None:
+async def test_votes_are_rejected_once_the_reserve_is_full() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     await fill_disk(memory_disk, wal)
@@ -459,7 +459,7 @@ def copy_of(files: dict[str, bytes]) -> MemoryDisk:
     return memory_disk
 
 
-async def test_zeroed_sector_before_the_last_batch_is_damage() -> None:
+async def test_zeroed_sector_before_the_last_batch_is_corruption() -> None:
     memory_disk = MemoryDisk()
     await write_segments(memory_disk)
     files = memory_disk.durable()
@@ -471,7 +471,7 @@ async def test_zeroed_sector_before_the_last_batch_is_damage() -> None:
 
 
 @pytest.mark.parametrize(("missing", "message"), [(1, "entry 1"), (2, "a segment"), (3, None)])
-async def test_missing_segment_is_damage(missing: int, message: str | None) -> None:
+async def test_missing_segment_is_corruption(missing: int, message: str | None) -> None:
     memory_disk = MemoryDisk()
     await write_segments(memory_disk)
     files = memory_disk.durable()
@@ -485,7 +485,7 @@ async def test_missing_segment_is_damage(missing: int, message: str | None) -> N
         await opened(copy_of(files).attach())
 
 
-async def test_segment_from_another_copy_is_damage() -> None:
+async def test_segment_from_another_copy_is_corruption() -> None:
     copies = []
     for filler in (b"a", b"b"):
         memory_disk = MemoryDisk()
@@ -499,7 +499,7 @@ async def test_segment_from_another_copy_is_damage() -> None:
         await opened(copy_of({**copies[0], name: copies[1][name]}).attach())
 
 
-async def test_missing_log_next_to_a_snapshot_is_damage() -> None:
+async def test_missing_log_next_to_a_snapshot_is_corruption() -> None:
     memory_disk = MemoryDisk()
     await write_snapshot(memory_disk.attach(), mark_of(5, 1), [])
     memory_disk.kill()
@@ -508,7 +508,7 @@ async def test_missing_log_next_to_a_snapshot_is_damage() -> None:
         await opened(memory_disk.attach())
 
 
-async def test_torn_end_is_removed_and_saved() -> None:
+async def test_torn_tail_is_removed_and_saved() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     await wal.write([persist(entry(1, 1), term=1)])
@@ -541,7 +541,7 @@ async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> No
     assert caught.value.reason == "foreign"
 
 
-async def test_segment_with_an_invalid_name_is_damage() -> None:
+async def test_segment_with_an_invalid_name_is_corruption() -> None:
     memory_disk = MemoryDisk()
     await opened(memory_disk.attach())
 

@@ -1,4 +1,4 @@
-"""The time to acquire and release a lock on real processes."""
+"""Lock acquire and release latency in real processes."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ def test_a_free_lock_is_acquired_and_released_quickly() -> None:
     claims = [json.loads(line) for line in ended.stdout.splitlines()]
     for claim in claims:
         print(f"{claim['claim']} {claim['ours']:.2f} ms of {claim['peer']:.0f} ms")
-    # The budget is compared in the output. Only a gross slowdown fails.
+    # The benchmark's output compares against the budget; only a gross slowdown fails here.
     assert claims[0]["ratio"] < 50

@@ -74,9 +74,9 @@ class Write(msgspec.Struct, frozen=True):
 
 
 class Ledger:
-    """A resource that a leader task writes. It refuses writes with an older fencing token.
+    """A resource that a leader task writes to. It rejects writes with a stale fencing token.
 
-    Call it with the number of a machine for the service of this machine.
+    Call it with a machine number to get that machine's service.
     """
 
     def __init__(self) -> None:
@@ -84,9 +84,9 @@ class Ledger:
         self.writes: list[Write] = []
         self.refused: list[Write] = []
         self.runs: Counter[int] = Counter()
-        """Runs by token."""
+        """The task's runs, by fencing token."""
         self.fails_on = -1
-        """The task raises on this machine."""
+        """The machine on which the task raises."""
 
     def has_left(self, machine: int) -> bool:
         """Return whether the newest write is from another machine."""
@@ -110,7 +110,7 @@ class Ledger:
 
 
 @pytest.mark.seeds(1)
-def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> None:
+def test_a_leader_task_runs_on_one_node_at_a_time_despite_any_failure(seed: int) -> None:
     ledger, random = Ledger(), Random(seed)
 
     async def scenario(cluster: Cluster) -> None:
@@ -137,7 +137,7 @@ def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> N
                 case "error":
                     ledger.fails_on = leader
             took = await cluster.wait_until(partial(ledger.has_left, leader), 10.0, fault)
-            # By the slowest clock.
+            # As measured by the slowest clock.
             assert took <= 1.06 * (TTL + 2 * cluster.bounds.E)
             if fault == "error":
                 assert took < 0.2

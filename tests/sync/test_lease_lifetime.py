@@ -1,4 +1,4 @@
-"""A lease lasts as long as its code, and no longer than its event loop, on virtual time."""
+"""A lease lasts as long as the code that holds it, but never outlives its event loop."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ class Run(msgspec.Struct):
 
 
 class Shop:
-    """Two instances with a leader task, a consumer and a lock, whose code is slow on the old one.
+    """Two instances with a leader task, a consumer and a lock. The old instance's code is slow.
 
     Args:
-        until: By kind of code, the seconds after `self.origin` at which it ends on the old one.
+        until: When each kind of code finishes on the old instance, in seconds after `self.origin`.
     """
 
     def __init__(self, front_end: FrontEnd, **until: float) -> None:
@@ -116,7 +116,7 @@ class Shop:
         return [note.what for note in self.cluster.notes if isinstance(note.what, kind)]
 
 
-def test_each_lease_moves_as_soon_as_its_own_code_has_ended() -> None:
+def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
     shop = Shop("threads", **{"lock": 3.0, "leader": 5.0, "slow event": 7.0})
 
     async def scenario(cluster: Cluster) -> None:

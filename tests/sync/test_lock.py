@@ -211,7 +211,7 @@ def test_a_waiter_whose_node_no_longer_follows_the_log_leaves_the_queue() -> Non
     run_cluster(scenario, 3, seed=4)
 
 
-def test_a_failed_attempt_without_waiting_submits_no_release() -> None:
+def test_a_failed_nonblocking_attempt_submits_no_release() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         async with cluster[0].sync.lock("ledger"):

@@ -73,7 +73,7 @@ def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
     assert log.token(A) == pack_position(1, 1)
 
 
-def test_a_request_without_waiting_is_answered_with_the_owner() -> None:
+def test_a_nonblocking_request_returns_the_owner() -> None:
     log = Log()
     log.acquire(A, owner=4)
 
@@ -99,7 +99,7 @@ def test_waiters_are_granted_the_lock_in_order_of_arrival() -> None:
     assert log.machine.owners() == ()
 
 
-def test_a_repeated_request_changes_nothing() -> None:
+def test_a_duplicate_request_changes_nothing() -> None:
     log = Log()
     first = log.acquire(A)
     log.acquire(B)
@@ -118,7 +118,7 @@ def test_two_owners_of_one_session_exclude_each_other() -> None:
     assert log.acquire(A, owner=2) == LockQueued(1)
 
 
-def test_a_late_repeated_or_foreign_release_has_no_effect() -> None:
+def test_a_late_duplicate_or_foreign_release_has_no_effect() -> None:
     log = Log()
     log.acquire(A)
     old = log.token(A)
@@ -182,7 +182,7 @@ def test_locks_granted_by_one_entry_have_different_tokens() -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_invalid_and_excessive_requests_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_and_excessive_requests_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log()
     monkeypatch.setattr(limits, "LOCKS_MAX", 1)
     monkeypatch.setattr(limits, "LOCK_WAITERS_MAX", 1)
@@ -226,13 +226,13 @@ def test_readers_share_a_lock_and_do_not_overtake_a_writer() -> None:
     assert isinstance(log.acquire(B), LockQueued)
     assert log.acquire(C, limit=READER) == LockQueued(2)
     assert log.acquire(D, limit=READER, wait=False) == LockBusy(A, 1)
-    log.do(B, CancelAcquire("", "x", 1))  # The readers behind the writer can go on.
+    log.do(B, CancelAcquire("", "x", 1))  # The readers queued behind the writer can proceed.
 
     assert [owner.session for owner in log.machine.owners()] == [A, C]
 
 
 class Model:
-    """Locks as lists of owners and waiters, each with its limit."""
+    """A reference model of locks as lists of owners and waiters, each with a limit."""
 
     def __init__(self) -> None:
         self.owners: dict[str, list[tuple[Owner, int]]] = {"x": [], "y": []}
@@ -261,7 +261,7 @@ class Model:
 
 
 Owner = tuple[int, int]
-"""(session, owner number)."""
+"""A pair of (session, owner number)."""
 
 
 def do_one(log: Log, model: Model, session: SessionId, command: Command) -> None:

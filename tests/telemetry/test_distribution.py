@@ -1,4 +1,4 @@
-"""Distributions: quantiles, merging, and the buckets of Prometheus."""
+"""Distributions: quantiles, merging and Prometheus buckets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def distribution_of(found: Sequence[float]) -> Distribution:
 
 
 @given(values.filter(bool), st.floats(0.0, 1.0))
-def test_a_quantile_is_as_exact_as_promised(found: list[float], fraction: float) -> None:
+def test_a_quantile_is_as_accurate_as_documented(found: list[float], fraction: float) -> None:
     distribution = distribution_of(found)
     exact = max(sorted(found)[int(fraction * (len(found) - 1))], 0.0)
 
@@ -34,7 +34,7 @@ def test_a_quantile_is_as_exact_as_promised(found: list[float], fraction: float)
 
 
 @pytest.mark.parametrize("spread", [0.05, 1.0])
-def test_mean_and_deviation_are_those_of_the_values(spread: float) -> None:
+def test_mean_and_deviation_match_the_values(spread: float) -> None:
     random = Random(1)
     found = [random.lognormvariate(-3.0, spread) for _ in range(5000)] + [0.0] * 3
     distribution = distribution_of(found)
@@ -58,7 +58,7 @@ def test_merging_loses_nothing(first: list[float], second: list[float]) -> None:
 
 
 @given(values)
-def test_the_buckets_of_prometheus_are_exact(found: list[float]) -> None:
+def test_prometheus_buckets_are_exact(found: list[float]) -> None:
     powers = range(-14, 6)
 
     assert distribution_of(found).up_to(powers) == [
@@ -87,7 +87,7 @@ def test_a_distribution_with_many_buckets_gets_coarser(
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
-def test_values_that_are_not_finite_are_refused(value: float) -> None:
+def test_values_that_are_not_finite_are_rejected(value: float) -> None:
     with pytest.raises(ValueError, match="expected a finite number"):
         Distribution().add(value)
 
@@ -97,7 +97,7 @@ def test_an_empty_distribution_has_quantile_zero() -> None:
 
 
 @given(values)
-def test_values_counted_together_give_the_same_distribution(found: list[float]) -> None:
+def test_values_recorded_in_bulk_give_the_same_distribution(found: list[float]) -> None:
     together, alone = Distribution.of(found), distribution_of(found)
 
     assert (together.buckets, together.not_positive) == (alone.buckets, alone.not_positive)

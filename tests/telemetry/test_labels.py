@@ -1,4 +1,4 @@
-"""Labels of a process, of a metric and of a call, in all formats."""
+"""Process, metric and per-call labels in all formats."""
 
 from __future__ import annotations
 
@@ -63,6 +63,6 @@ def test_a_call_overrides_the_metric_which_overrides_the_process() -> None:
 
 
 @pytest.mark.parametrize("name", ["le", "über"])
-def test_a_wrong_label_of_all_metrics_is_named(name: str) -> None:
+def test_an_invalid_global_label_is_reported(name: str) -> None:
     with pytest.raises(ValueError, match=f"'{name}' is not a valid label name; rename it"):
         Registry().set_labels(**{name: "a"})

@@ -1,4 +1,4 @@
-"""Tests the conversion of diagnostic events to log records."""
+"""Conversion of diagnostic events to log records."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from microos.ring.diagnostics import ReplicasLost
 from microos.ring.ring import ReplicaOwner
 
 
-def test_parts_of_a_note_are_written_as_fields() -> None:
+def test_attributes_of_a_diagnostic_event_are_written_as_fields() -> None:
     configuration = Configuration(voters=(NodeId("a"), NodeId("b")), learners=(NodeId("c"),))
 
     line = str(record_of("raft", ConfigurationChanged(configuration)))
@@ -18,7 +18,7 @@ def test_parts_of_a_note_are_written_as_fields() -> None:
     assert line == "raft.configuration_changed voters=a,b outgoing=- learners=c learners_next=-"
 
 
-def test_long_lists_are_cut_and_owners_are_written_as_nodes() -> None:
+def test_long_lists_are_truncated_and_owners_are_written_as_nodes() -> None:
     note = ReplicasLost(Revision(7), tuple(range(1024)), (ReplicaOwner(NodeId("a"), BootId(1)),))
 
     line = str(record_of("ring", note))

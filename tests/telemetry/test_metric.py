@@ -58,12 +58,12 @@ def test_each_kind_keeps_one_series_for_each_combination_of_labels() -> None:
         (lambda m: m.labels("a").inc(float("nan")), "counters can only increase"),
     ],
 )
-def test_wrong_use_is_named(use: Callable[[Counter], object], message: str) -> None:
+def test_invalid_use_is_reported(use: Callable[[Counter], object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         use(Counter("orders", "Orders placed.", ["shop"], registry=Registry()))
 
 
-def test_wrong_declarations_are_named() -> None:
+def test_invalid_declarations_are_reported() -> None:
     registry = Registry()
     Counter("orders", "Orders placed.", ["shop"], registry=registry)
     with pytest.raises(ValueError, match="already declared as a counter with the labels"):
@@ -125,7 +125,7 @@ def test_threads_lose_no_increment() -> None:
     assert orders.labels("berlin").value == 80_000
 
 
-def test_reset_begins_at_zero() -> None:
+def test_reset_starts_at_zero() -> None:
     registry = Registry()
     orders = Counter("orders", "Orders placed.", registry=registry)
     took = Histogram("order_seconds", "Time to place an order.", registry=registry)
@@ -138,7 +138,7 @@ def test_reset_begins_at_zero() -> None:
     assert values_of(registry) == {"order_seconds": {(): 0}, "orders": {(): 0.0}}
 
 
-def test_a_registry_asks_its_sources_each_time() -> None:
+def test_a_registry_polls_its_sources_on_every_collection() -> None:
     other, registry = Registry(), Registry()
     members = Gauge("members", "Members.", registry=other)
     Counter("orders", "Orders placed.", registry=registry).inc()

@@ -1,4 +1,4 @@
-"""The metrics of the process, compared with those of prometheus_client."""
+"""Process metrics, compared with those of prometheus_client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from prometheus_client.process_collector import ProcessCollector
 from microos import metrics
 
 
-def test_names_and_values_are_those_of_prometheus_client() -> None:
+def test_names_and_values_match_prometheus_client() -> None:
     registry = CollectorRegistry()
     collectors = ProcessCollector(registry=registry), GCCollector(registry)
     gc.collect()

@@ -26,7 +26,7 @@ from tests.spans import new_recorder
 
 
 @pytest.mark.parametrize("share", [0.0, 0.01, 0.5, 1.0])
-def test_the_share_of_sampled_traces_is_right(share: float) -> None:
+def test_traces_are_sampled_at_the_configured_rate(share: float) -> None:
     recorder, count = new_recorder(sample=share), 20_000
 
     spans = [recorder.span("span", "work") for _ in range(count)]
@@ -36,12 +36,12 @@ def test_the_share_of_sampled_traces_is_right(share: float) -> None:
 
 
 def end_within(recorder: SpanRecorder, *, is_sampled: bool, error: Exception | None = None) -> None:
-    """End a handler whose caller has decided whether its trace is sampled."""
+    """Finish a handler whose caller has already made the sampling decision."""
     caller = RemoteParent(bytes(15) + b"\1", 1, is_sampled)
     recorder.received("handler", "shop.order", caller)._end(error)
 
 
-def test_the_caller_decides_and_failures_are_kept_in_any_case() -> None:
+def test_the_caller_decides_on_sampling_and_failures_are_always_kept() -> None:
     never, always = new_recorder(sample=0.0, slow=1e9), new_recorder(sample=1.0, slow=1e9)
 
     end_within(always, is_sampled=False)
@@ -65,7 +65,7 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
         recorder.span("span", "work")._end()
 
     assert limits.SPANS_MAX - BLOCK_SIZE <= len(recorder.spans) <= limits.SPANS_MAX
-    assert len(recorder.kept) == 5  # The other half is for failures.
+    assert len(recorder.kept) == 5  # The other half is reserved for failures.
     for _ in range(10):
         recorder.span("span", "work")._end(OSError("the disk is full"))
     assert len(recorder.kept) == 10
@@ -87,7 +87,9 @@ def test_a_commit_of_the_node_itself_stores_no_trace() -> None:
     assert len(recorder.kept) == 1
 
 
-async def test_tasks_inherit_the_span_and_never_mix_it(autojump_clock: trio.abc.Clock) -> None:
+async def test_tasks_inherit_the_span_and_never_mix_spans_up(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     recorder, random = new_recorder(), Random(3)
     recorders.append(recorder)
 
@@ -193,7 +195,7 @@ def test_names_with_invalid_characters_can_be_sent() -> None:
     msgspec.msgpack.encode(recorder.read([span._trace.id.hex()]))
 
 
-def test_a_trace_without_its_first_span_is_shown() -> None:
+def test_a_trace_without_its_root_span_is_shown() -> None:
     orphans = [made("b", "gone", "b", 2.0, 1.0), made("c", "gone", "c", 1.0, 1.0)]
 
     assert [(row.span.id, row.depth) for row in span_tree(orphans)] == [("c", 0), ("b", 0)]
@@ -209,7 +211,7 @@ def test_a_block_may_end_in_another_context() -> None:
     assert current_span() is None
 
 
-def test_an_ended_node_frees_its_spans() -> None:
+def test_a_stopped_node_frees_its_spans() -> None:
     recorder = new_recorder()
     recorder.span("span", "work")._end()
     freed = weakref.ref(recorder)

@@ -1,4 +1,4 @@
-"""Headers of traces. The cases are those of the W3C's test suite for Trace Context Level 2."""
+"""Trace headers, with cases from the W3C test suite for Trace Context Level 2."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_valid_parent_is_continued(text: str) -> None:
         VALID.replace("1", "A"),
     ],
 )
-def test_an_invalid_parent_begins_a_new_trace(text: str) -> None:
+def test_an_invalid_parent_starts_a_new_trace(text: str) -> None:
     headers = {"traceparent": text, "tracestate": "foo=1"}
     with microos.span("work", parent=headers):
         continued = trace.headers()
@@ -92,7 +92,7 @@ KEY = "abcdefghijklmnopqrstuvwxyz0123456789_-*/"
         (",".join(f"bar{n}={n}" for n in range(33)), ""),
     ],
 )
-def test_the_state_of_other_programs_is_passed_on_if_it_is_valid(
+def test_the_tracestate_of_other_vendors_is_propagated_if_it_is_valid(
     text: str, expected: str | None
 ) -> None:
     with microos.span("work", parent={"traceparent": VALID, "TRACESTATE": text, "baggage": "a=1"}):
@@ -113,7 +113,7 @@ def test_the_state_of_other_programs_is_passed_on_if_it_is_valid(
         ({"X-B3-TraceId": ID, "X-B3-SpanId": SPAN, "X-B3-Sampled": "0"}, False),
     ],
 )
-def test_headers_of_zipkin_are_read(headers: dict[str, str], is_sampled: bool) -> None:
+def test_zipkin_headers_are_parsed(headers: dict[str, str], is_sampled: bool) -> None:
     with microos.span("work", parent=headers):
         continued = trace.headers()["traceparent"]
 

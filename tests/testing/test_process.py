@@ -26,7 +26,7 @@ def simulated(
     *,
     ppm: int = 0,
 ) -> Simulation:
-    """Run one process, with scheduled faults if any; return its world."""
+    """Run one process with any scheduled faults, and return the simulation."""
     sim = Simulation(1)
     hub = MemoryNetwork(SimulatedNetwork(sim, FaultProfile()))
     process = SimulatedProcess(
@@ -105,7 +105,7 @@ def test_paused_process_gets_all_timers_when_it_resumes() -> None:
     assert seen == [9.0, 9.0, 9.0]
 
 
-def test_crashed_process_runs_its_clean_up_without_output() -> None:
+def test_crashed_process_runs_its_cleanup_without_output() -> None:
     seen: list[str] = []
 
     async def main(process: SimulatedProcess) -> None:
@@ -123,7 +123,7 @@ def test_crashed_process_runs_its_clean_up_without_output() -> None:
     assert (seen, sim.failure, sim.now) == (["cleaned up"], None, 5 * SECOND)
 
 
-def test_tasks_that_do_not_end_after_a_crash_fail_the_run() -> None:
+def test_tasks_that_do_not_exit_after_a_crash_fail_the_run() -> None:
     async def main(process: SimulatedProcess) -> None:
         with trio.CancelScope(shield=True):
             await process.clock.sleep_until(60.0)
@@ -155,4 +155,4 @@ def test_deadlock_fails_the_run() -> None:
 
 
 def void(_: object) -> None:
-    """Drop a value, so that a lambda returns None."""
+    """Discard a value, so that a lambda returns None."""

@@ -1,4 +1,4 @@
-"""Tests the event queue, the random numbers and the clock arithmetic of the world."""
+"""The simulator's event queue, random numbers and clock arithmetic."""
 
 from __future__ import annotations
 

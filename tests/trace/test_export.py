@@ -1,4 +1,4 @@
-"""Traces in the formats of other systems, sent by a real node to an HTTP server."""
+"""Traces in third-party formats, exported by a real node to an HTTP server."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def order(item: str) -> int:
 
 
 class Server:
-    """Keeps the requests that it receives, and refuses the first one."""
+    """Records the requests that it receives, and rejects the first one."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, bytes]] = []
@@ -91,7 +91,7 @@ class ZipkinAnnotation(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ZipkinSpan(msgspec.Struct, forbid_unknown_fields=True):
-    """As in the specification of Zipkin's API v2."""
+    """A span as defined by the Zipkin v2 API."""
 
     traceId: Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
     id: Id
@@ -167,7 +167,7 @@ def of_otlp(body: bytes) -> list[Span]:
 
 
 def _seconds(nanoseconds: int) -> float:
-    """Return a time without the digits that a float does not have."""
+    """Return a time rounded to the precision of a float."""
     return round(nanoseconds / 1e9, 6)
 
 
@@ -183,7 +183,7 @@ def _texts(attributes: Iterable[KeyValue]) -> dict[str, str]:
     ],
     ids=["zipkin", "otlp"],
 )
-def test_every_exporter_repeats_a_refused_trace_and_loses_nothing_of_it(
+def test_every_exporter_retries_a_rejected_trace_and_loses_nothing(
     settings_for: Callable[[str], TraceSettings],
     read: Callable[[bytes], list[Span]],
     server: Server,
@@ -266,7 +266,7 @@ def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> N
 
 
 @pytest.mark.proc
-def test_spans_of_opentelemetry_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder, "external_tracer", None)
     provider = TracerProvider()
     otel.bridge_opentelemetry(provider)
@@ -306,7 +306,7 @@ def test_a_missing_server_delays_nothing_and_is_reported() -> None:
     assert (source, type(note)) == ("traces", ExportFailed)
 
 
-def test_a_trace_that_the_server_refuses_does_not_stop_the_others(
+def test_a_trace_that_the_server_rejects_does_not_stop_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sent: list[str] = []

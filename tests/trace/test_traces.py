@@ -77,7 +77,7 @@ def test_a_failed_trace_is_complete_even_if_any_node_dies() -> None:
 
 
 class Exported:
-    """An exporter that keeps what it gets."""
+    """An exporter that records what it receives."""
 
     def __init__(self) -> None:
         self.spans: list[Span] = []
@@ -253,7 +253,7 @@ def test_the_spans_of_a_node_that_stops_are_stored() -> None:
     run_cluster(scenario, 5, seed=66, services=shop, settings=settings)
 
 
-def test_a_node_that_stops_hands_traces_over_in_two_ways_at_once() -> None:
+def test_a_stopping_node_hands_over_traces_in_two_ways_concurrently() -> None:
     settings = Settings.local(trace={"sample": 1.0})
 
     async def scenario(cluster: Cluster) -> None:
@@ -264,10 +264,10 @@ def test_a_node_that_stops_hands_traces_over_in_two_ways_at_once() -> None:
                 pass
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster[0].trace._leave)
-            await cluster.sleep(0.0001)  # The first owner has not answered.
+            await cluster.sleep(0.0001)  # The primary hasn't responded yet.
             cluster[0].trace._send_to_owners()
         await trio.sleep(4.0)
-        cluster.crash(0)  # Its memory has the traces as well.
+        cluster.crash(0)  # It holds the traces in memory too.
 
         found = (await cluster[1].trace.search(text="job")).traces
         assert {trace.name for trace in found} == {f"job {number}" for number in range(5)}
@@ -297,7 +297,7 @@ def test_stored_traces_are_found_after_a_rolling_restart() -> None:
     run_cluster(scenario, 5, seed=70, services=shop)
 
 
-def test_a_trace_that_goes_on_is_stored_meanwhile() -> None:
+def test_a_long_running_trace_is_stored_while_in_progress() -> None:
     shop = Shop()
 
     async def scenario(cluster: Cluster) -> None:
@@ -306,7 +306,7 @@ def test_a_trace_that_goes_on_is_stored_meanwhile() -> None:
         recorders = [node._kernel.telemetry.recorder for node in cluster.nodes]
         worker = recorders[0].span("span", "worker")
         caller = RemoteParent(worker._trace.id, worker._id, is_sampled=False)
-        for number in range(50):  # Every node asks for it in turn.
+        for number in range(50):  # Every node queries it in turn.
             with suppress(OSError), recorders[number % 5].received("span", "job", caller):
                 raise OSError("the disk is full")
             await trio.sleep(0.2)

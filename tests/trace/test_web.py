@@ -1,4 +1,4 @@
-"""Traces of web applications."""
+"""Tracing of web applications."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
     ]
 
 
-def test_requests_for_own_work_are_not_listed(recorder: SpanRecorder) -> None:
+def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:
     app = FastAPI()
     app.add_middleware(AsgiTracingMiddleware)
 

@@ -1,4 +1,4 @@
-"""Every supported type survives in every feature that carries values."""
+"""Every supported type round-trips through every feature that carries values."""
 
 from collections.abc import Iterator
 from itertools import count
@@ -48,7 +48,7 @@ def client() -> Iterator[blocking.Node]:
     max_examples=max(12, settings().max_examples // 5), suppress_health_check=list(HealthCheck)
 )
 @given(data=st.data())
-def test_a_value_comes_back_as_it_went_in(
+def test_a_value_round_trips(
     client: blocking.Node, name: str, data: st.DataObject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (hint, values), (single, streamed) = SUPPORTED[name], ENDPOINTS[name]

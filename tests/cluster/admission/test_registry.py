@@ -1,4 +1,4 @@
-"""The state machine of the members: who is refused, and by which name."""
+"""The member registry's state machine: which nodes it rejects, and under which name."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def member(name: str, number: int) -> RegisteredMember:
 
 
 class Log:
-    """Applies commands one second apart, and returns the reason of a refusal."""
+    """Applies commands one second apart and returns the reason for any rejection."""
 
     def __init__(self) -> None:
         self.registry = MemberRegistry()
@@ -59,7 +59,7 @@ def test_revoked_machine_returns_neither_with_its_key_nor_under_a_new_id() -> No
     log = Log()
     log.offer(b"1", uses=3)
     assert log.do(RegisterMember(ABOUT, b"1", member("b", 2))) == ""
-    # Its log was damaged, so it has a new id.
+    # Its log was corrupted, so it has a new ID.
     assert log.do(RegisterMember(ABOUT, b"", member("b2", 2))) == ""
     assert log.do(RegisterMember(ABOUT, b"", member("c", 3))) == "unregistered"
 
@@ -83,7 +83,7 @@ def test_key_is_not_replaced_without_a_copy_for_each_member() -> None:
     assert log.revoke("a") == "bad_request"
 
 
-def test_new_tokens_replace_those_that_have_ended() -> None:
+def test_new_tokens_replace_expired_ones() -> None:
     log = Log()
     log.offer(b"lasting", uses=2)
     log.offer(b"used")
@@ -95,7 +95,7 @@ def test_new_tokens_replace_those_that_have_ended() -> None:
     assert log.do(RegisterMember(ABOUT, b"lasting", member("c", 3))) == ""
 
 
-def test_full_registry_forgets_only_revoked_members() -> None:
+def test_full_registry_evicts_only_revoked_members() -> None:
     log = Log()
     log.offer(b"1", uses=1000)
     for number in range(2, limits.REGISTERED_MAX + 1):

@@ -1,4 +1,4 @@
-"""Unexpected exceptions in the code of calls cost single messages."""
+"""An unexpected exception in the RPC driver affects only the message that caused it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from microos.rpc.messages import ResponseFrame
 LATENCY = 0.001
 TIMEOUT = 0.5
 TICK = 0.01
-"""Deadlines are rounded up to this [s]."""
+"""The resolution of deadlines, in seconds."""
 
 
 class Bug(Exception):
@@ -32,10 +32,10 @@ class Bug(Exception):
 
 
 class Side:
-    """One process; while `buggy`, its callbacks sometimes raise.
+    """A process whose callbacks sometimes raise while `buggy` is set.
 
     Args:
-        ratio: How often.
+        ratio: The probability that a callback raises.
     """
 
     def __init__(self, name: str, chance: random.Random, ratio: float) -> None:
@@ -85,7 +85,7 @@ class Side:
 
 
 @pytest.mark.seeds(10)
-async def test_an_exception_costs_one_message_and_no_task_waits_for_ever(
+async def test_an_exception_affects_one_message_and_no_task_hangs(
     seed: int, autojump_clock: MockClock
 ) -> None:
     chance = random.Random(seed)
@@ -135,7 +135,7 @@ async def test_an_exception_costs_one_message_and_no_task_waits_for_ever(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_call_that_cannot_be_sent_ends_at_once(autojump_clock: MockClock) -> None:
+async def test_a_call_that_cannot_be_sent_fails_immediately(autojump_clock: MockClock) -> None:
     a, b = (Side(name, random.Random(0), 1.0) for name in ("a", "b"))
     a.other, b.other = b, a
     a.calls.link_up(b.node, BootId(1))
@@ -165,7 +165,9 @@ async def test_arguments_that_stop_arriving_are_dropped_in_time(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
-async def test_a_call_that_a_callback_makes_delays_no_later_one(autojump_clock: MockClock) -> None:
+async def test_a_call_made_from_a_callback_does_not_delay_later_calls(
+    autojump_clock: MockClock,
+) -> None:
     a, b = (Side(name, random.Random(0), 0.0) for name in ("a", "b"))
     a.other, b.other = b, a
 
@@ -190,7 +192,7 @@ async def test_a_call_that_a_callback_makes_delays_no_later_one(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_leaves_answers_calls_that_have_just_arrived(
+async def test_a_leaving_node_responds_to_calls_that_have_just_arrived(
     autojump_clock: MockClock,
 ) -> None:
     a, b = (Side(name, random.Random(0), 0.0) for name in ("a", "b"))

@@ -1,4 +1,4 @@
-"""The two ends of a stream, with lost and late answers between them."""
+"""Both ends of a stream, with responses lost and delayed in between."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from microos.rpc.messages import ResponseFrame
 
 
 class Wire:
-    """Carries the requests of a receiver to a sender. It loses and delays answers."""
+    """Carries a receiver's requests to a sender, dropping and delaying some responses."""
 
     def __init__(self, nursery: trio.Nursery, sender: ItemSender, chance: Random) -> None:
         self._nursery = nursery
@@ -51,7 +51,7 @@ class Wire:
 
 
 @pytest.mark.seeds(30)
-async def test_items_arrive_once_and_in_order_although_answers_are_lost(
+async def test_items_arrive_once_and_in_order_although_responses_are_lost(
     autojump_clock: MockClock, seed: int
 ) -> None:
     chance = Random(seed)

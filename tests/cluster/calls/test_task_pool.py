@@ -1,4 +1,4 @@
-"""Tasks that run handlers one after the other, as if each had a task of its own."""
+"""Pooled tasks run one handler after another, each as isolated as in a task of its own."""
 
 import weakref
 from collections.abc import Generator
@@ -16,7 +16,7 @@ def unexpected(error: Exception) -> None:
     raise error
 
 
-async def test_a_job_that_waits_delays_no_other_and_keeps_its_context() -> None:
+async def test_a_blocked_job_delays_no_other_and_keeps_its_context() -> None:
     seen: list[int] = []
     tasks: dict[trio.lowlevel.Task, None] = {}
     gate = trio.Event()
@@ -44,7 +44,7 @@ async def test_a_job_that_waits_delays_no_other_and_keeps_its_context() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_cancelled_job_ends_alone() -> None:
+async def test_cancelling_a_job_does_not_affect_the_others() -> None:
     scopes: dict[int, trio.CancelScope] = {}
     ended: list[int] = []
     errors: list[Exception] = []
@@ -79,7 +79,7 @@ async def test_a_cancelled_job_ends_alone() -> None:
 
 async def test_an_idle_worker_keeps_no_arguments() -> None:
     class Body:
-        """Stands for a large argument."""
+        """A stand-in for a large argument."""
 
     async def job(scope: trio.CancelScope, body: Body) -> None:
         await trio.lowlevel.checkpoint()
@@ -136,19 +136,20 @@ async def test_idle_workers_are_bounded() -> None:
 
 
 class Foreign:
-    """Awaitable only in another library, such as a future of asyncio."""
+    """An awaitable that belongs to another async library, like an asyncio future."""
 
     def __await__(self) -> Generator[object, None, None]:
         yield self
 
 
-async def test_a_job_that_awaits_an_object_of_another_library_gets_the_error() -> None:
+async def test_a_job_that_awaits_a_foreign_awaitable_gets_the_error() -> None:
     errors: list[TypeError] = []
 
     async def job(scope: trio.CancelScope) -> None:
         try:
             await Foreign()
-        except TypeError as error:  # As in a task of trio, so that the traceback names the line.
+        # Raised inside the job, as in a trio task, so that the traceback points at the await.
+        except TypeError as error:
             errors.append(error)
 
     async with trio.open_nursery() as nursery:

@@ -28,7 +28,7 @@ ALIVE = MemberHealth("alive", 0.0)
 
 
 class Group:
-    """A consensus in which all followers answer except the silent ones."""
+    """A fake Raft group in which all followers respond except the silent ones."""
 
     def __init__(self) -> None:
         self.requests = self.inbox = self
@@ -109,7 +109,7 @@ async def test_the_autopilot_runs_only_on_the_leader_at_each_timeout_and_change(
 
 
 @pytest.mark.parametrize("state", ["left", "dead", "stopped"])
-async def test_a_voter_that_left_is_replaced_at_once_and_a_dead_one_after_dead_after(
+async def test_a_voter_that_left_is_replaced_immediately_and_a_dead_one_after_dead_after(
     state: Literal["left", "dead", "stopped"], autojump_clock: trio.testing.MockClock
 ) -> None:
     group = Group()
@@ -127,7 +127,7 @@ async def test_a_voter_that_left_is_replaced_at_once_and_a_dead_one_after_dead_a
     assert wanted in group.changes
 
 
-async def test_no_change_is_proposed_without_an_answering_majority(
+async def test_no_change_is_proposed_without_a_responsive_majority(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     group = Group()

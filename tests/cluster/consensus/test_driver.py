@@ -1,4 +1,4 @@
-"""How a member of a Raft group talks to the others, and what it does if its disk fails."""
+"""The consensus driver: messages between Raft members, and handling of disk failures."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.sim.disk_faults import set_disk_fault
 from tests.sim.scenario import Cluster, run_cluster
 
 
-def test_the_next_command_brings_followers_the_commit_index(
+def test_the_next_command_carries_the_commit_index_to_followers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     without_entries: list[NodeId] = []
@@ -47,7 +47,7 @@ def test_the_next_command_brings_followers_the_commit_index(
     run_cluster(scenario, 3, seed=1)
 
 
-def test_reads_of_a_member_end_when_its_disk_fails() -> None:
+def test_pending_reads_fail_when_the_members_disk_fails() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         cluster.partition([0], [1, 2])

@@ -1,4 +1,4 @@
-"""The choice of the next member after a failure."""
+"""Choosing the next member to try after a failure."""
 
 from random import Random
 

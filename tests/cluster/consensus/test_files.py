@@ -1,4 +1,4 @@
-"""The files of one node while its disk has no room."""
+"""A node's Raft files on a full disk."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from microos.raft.bootstrap import InitialCluster
 from microos.raft.entry import Configuration, SnapshotMark
 
 
-async def test_each_failed_beginning_of_a_log_closes_its_files(
+async def test_each_failed_attempt_to_create_a_log_closes_its_files(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It is repeated every second, until the disk has room."""
+    """The attempt is repeated every second until the disk has space."""
     files: dict[MemoryFile, None] = {}
     create = MemoryFile.__init__
 

@@ -1,4 +1,4 @@
-"""A session on the node that owns it."""
+"""The client side of a session."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from microos.raft.entry import LogCommand
 
 
 class Watch:
-    """A clock that the test sets."""
+    """A manually controlled clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -39,7 +39,7 @@ async def test_a_late_acknowledgement_does_not_revive_a_lost_session(
     told: list[str] = []
     session.on_lost(lambda: told.append(session.lost))
     session.renew(12.0)
-    session.renew(11.0)  # Answers may arrive out of order.
+    session.renew(11.0)  # Responses may arrive out of order.
     watch.now = 11.9
     assert not told
     assert session.lost == ""
@@ -52,7 +52,7 @@ async def test_a_late_acknowledgement_does_not_revive_a_lost_session(
     assert [session.lost, *told] == ["expired", "expired"]
 
 
-async def test_on_lost_calls_back_at_once_if_lost_and_never_after_unregistering(
+async def test_on_lost_calls_back_immediately_if_lost_and_never_after_unregistering(
     session: NodeSession,
 ) -> None:
     told: list[int] = []

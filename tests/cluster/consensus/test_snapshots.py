@@ -1,4 +1,4 @@
-"""A snapshot is transferred whole and verified, or not at all."""
+"""A snapshot is either transferred completely and verified, or discarded."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ STATE = tuple(bytes([n]) * limits.SNAPSHOT_CHUNK for n in range(30))
 
 
 class Wire:
-    """Two nodes and their frames; `lose` decides which ones are lost."""
+    """Two nodes and the frames between them; `lose` decides which frames are dropped."""
 
     def __init__(self) -> None:
         self.disk = MemoryDisk()
@@ -95,7 +95,7 @@ async def test_a_snapshot_arrives_intact_with_a_bounded_window() -> None:
     assert await wire.transfer()
 
     assert wire.arrived == [ReceivedSnapshot(MESSAGE, LEADER, STATE)]
-    # The offer and a full window are sent before the first answer, and never more at once.
+    # The offer and one full window precede the first response, and no more is ever in flight.
     kinds = [body[1] for body in wire.bodies]
     assert kinds[: WINDOW + 2] == [1, *[2] * WINDOW, 3]
     under_way = [kinds[:n].count(2) - kinds[:n].count(3) for n in range(len(kinds))]
@@ -115,7 +115,7 @@ async def test_only_the_leader_can_send_a_snapshot(
 
 
 @pytest.mark.parametrize("lost", range(1, 12))
-async def test_a_lost_frame_ends_the_transfer_and_the_next_one_succeeds(
+async def test_a_lost_frame_aborts_the_transfer_and_the_next_one_succeeds(
     lost: int, autojump_clock: trio.testing.MockClock
 ) -> None:
     wire = await wire_with_snapshot()
@@ -131,7 +131,7 @@ async def test_a_lost_frame_ends_the_transfer_and_the_next_one_succeeds(
     assert wire.arrived == [ReceivedSnapshot(MESSAGE, LEADER, STATE)]
 
 
-async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_refused() -> None:
+async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_rejected() -> None:
     wire = await wire_with_snapshot()
     data = encode_snapshot(MARK, (b"state",))
     other = InstallSnapshot(Term(3), SnapshotMark(Index(10), Term(2), MARK.configuration, 5))
@@ -146,7 +146,7 @@ async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_refused() ->
         assert wire.waiting.pop()[1] == encode(SnapshotAck(offer.transfer, -1))
 
     assert wire.arrived == []
-    # Pieces of unknown transfers and pieces out of order are ignored.
+    # Out-of-order pieces and pieces of unknown transfers are ignored.
     wire.follower.receive(encode(SnapshotPiece(9, 0, b"x")), LEADER)
     wire.follower.receive(encode(SnapshotOffer(4, MESSAGE, len(data), xxh3(data))), LEADER)
     wire.follower.receive(encode(SnapshotPiece(4, 1, b"x")), LEADER)

@@ -1,4 +1,4 @@
-"""Three acceptors create one cluster over a lossy network and write promises to disk first."""
+"""Three acceptors bootstrap one cluster over a lossy network, persisting promises first."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_three_acceptors_create_one_cluster_and_remember_what_they_accepte
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-async def test_an_acceptor_answers_only_after_its_promise_is_on_disk(
+async def test_an_acceptor_responds_only_after_its_promise_is_on_disk(
     hangs: bool, autojump_clock: trio.testing.MockClock
 ) -> None:
     acceptors = Acceptors()
@@ -138,7 +138,7 @@ async def test_an_acceptor_answers_only_after_its_promise_is_on_disk(
     assert len(answers) == (0 if hangs else 1)
 
 
-async def test_the_inbox_is_bounded_and_malformed_messages_are_refused() -> None:
+async def test_the_inbox_is_bounded_and_malformed_messages_are_rejected() -> None:
     bootstrapper = Acceptors().bootstrappers[0]
     with pytest.raises(RemoteProtocolError):
         bootstrapper.receive(b"\xff", ADDRESSES[1])

@@ -86,7 +86,7 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
     run_cluster(scenario, 3, seed=3, first=0)
 
 
-def test_a_node_that_is_its_own_only_seed_founds_a_cluster_and_reports_it() -> None:
+def test_a_node_that_is_its_own_only_seed_bootstraps_a_cluster_and_reports_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
 
@@ -129,8 +129,8 @@ def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
     run_cluster(scenario, 3, seed=6)
 
 
-def test_a_node_whose_seed_has_accepted_its_connection_does_not_think_it_is_alone() -> None:
-    """Otherwise `open` would return before the node has the members and the config."""
+def test_a_node_whose_seed_has_accepted_its_connection_does_not_consider_itself_alone() -> None:
+    """Otherwise `open` would return before the node has received the member list and config."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -1,4 +1,4 @@
-"""Clusters that have lost the majority of their voters for good."""
+"""Recovery of clusters that have permanently lost a majority of their voters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 async def recover(cluster: Cluster, number: int) -> RecoveryReport:
-    """Run `microos-node recover --yes` on a machine whose node has ended."""
+    """Run `microos-node recover --yes` on a machine whose node has stopped."""
     machine = cluster.machines[number]
     found: list[RecoveryReport] = []
 
@@ -52,7 +52,7 @@ async def recover(cluster: Cluster, number: int) -> RecoveryReport:
 
 
 async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
-    """Do the same with the files of the first machine, but without a node."""
+    """Recover the first machine's files directly, without a node."""
     machine = cluster.machines[0]
     process = machine.begin(cluster.hub)
     runtime = machine.runtime(process, lambda source, note: None)
@@ -74,7 +74,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
 
 
 async def nothing() -> None:
-    """There are no events to save."""
+    """Do nothing, since there are no events to save."""
 
 
 async def token_of(cluster: Cluster, number: int) -> int:
@@ -101,7 +101,8 @@ def test_survivors_of_a_lost_majority_continue_in_a_new_epoch(seed: int) -> None
             cluster.crash(number)
             cluster.machines[number].memory_disk = MemoryDisk()
         with pytest.raises(MicroosError):
-            await cluster[1].config.set("doubt", 1, timeout=5.0)  # It may be kept.
+            # This write may or may not survive.
+            await cluster[1].config.set("doubt", 1, timeout=5.0)
         cluster.crash(0)
 
         found = await recover(cluster, 0)
@@ -127,7 +128,7 @@ def test_survivors_of_a_lost_majority_continue_in_a_new_epoch(seed: int) -> None
     run_cluster(scenario, 5, seed=seed)
 
 
-def test_who_waits_for_a_node_without_a_majority_notices_when_it_is_ready_in_a_new_epoch() -> None:
+def test_a_task_waiting_for_a_node_without_quorum_wakes_when_it_is_ready_in_a_new_epoch() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.sleep(MEMBER_FILE_INTERVAL)
@@ -144,7 +145,7 @@ def test_who_waits_for_a_node_without_a_majority_notices_when_it_is_ready_in_a_n
     run_cluster(scenario, 3, seed=1)
 
 
-def test_recovery_leaves_out_an_entry_that_cannot_be_applied(
+def test_recovery_skips_an_entry_that_cannot_be_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     apply = ConfigMachine.apply

@@ -1,4 +1,4 @@
-"""Each packet is accepted once, and only from a live sender."""
+"""Replay protection: each packet is accepted at most once, and only from a live sender."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ HERE = Address("10.0.0.1", 7)
 
 
 class Node:
-    """One start of a node, with the packets it accepted."""
+    """One process of a node, and the packets that it accepted."""
 
     def __init__(self, boot: int, seed: int = 1) -> None:
         self.boot = BootId(boot)
         self.contacts = ReplayGuard(self.boot, random.Random(seed * 1000 + boot).randbytes)
         self.counter = 0
         self.accepted: list[tuple[int, int]] = []
-        """(sender, counter)"""
+        """Pairs of (sender, counter)."""
 
     def say(self, payload: bytes = b"ping", *, is_contact: bool = False) -> Datagram:
         self.counter += 1
@@ -43,12 +43,12 @@ class Node:
         return verdict
 
     def answer(self, packet: Datagram) -> Datagram:
-        """Receive a packet; return the contact that answers it."""
+        """Receive a packet and return the contact sent in response."""
         return self.say(self.hear(packet).contact, is_contact=True)
 
 
 def introduce(a: Node, b: Node) -> None:
-    """Let both nodes answer each other's challenge."""
+    """Complete the challenge-response handshake in both directions."""
     packet: Datagram | None = a.say()
     for receiver in (b, a, b, a):
         contact = receiver.hear(packet).contact if packet is not None else b""
@@ -56,7 +56,7 @@ def introduce(a: Node, b: Node) -> None:
     assert packet is None
 
 
-def test_packets_of_a_new_sender_are_accepted_after_its_answer() -> None:
+def test_packets_of_a_new_sender_are_accepted_after_its_response() -> None:
     a, b = Node(1), Node(2)
 
     question = b.answer(a.say())
@@ -80,10 +80,10 @@ def test_waiting_packets_are_accepted_once_and_in_order() -> None:
 
     assert b.accepted == [(1, 1), (1, 2), (1, 3)]
     assert b.hear(packets[2]).is_replay
-    assert b.hear(packets[3]).accepted, "it was on its way"
+    assert b.hear(packets[3]).accepted, "a packet in flight was dropped"
 
 
-def test_few_packets_are_kept_of_a_sender_that_does_not_answer() -> None:
+def test_few_packets_are_buffered_for_an_unresponsive_sender() -> None:
     b = Node(2)
 
     for boot in range(10, 10 + 2 * CHALLENGES_MAX):
@@ -103,7 +103,7 @@ def test_a_packet_of_a_known_sender_is_accepted_once() -> None:
     assert b.hear(packet).is_replay
 
 
-def test_a_recorded_answer_is_useless_after_a_restart() -> None:
+def test_a_recorded_response_is_useless_after_a_restart() -> None:
     a, b = Node(1), Node(2)
     first = a.say()
     answer = a.answer(b.answer(first))
@@ -115,7 +115,7 @@ def test_a_recorded_answer_is_useless_after_a_restart() -> None:
     assert again.accepted == []
 
 
-def test_old_packets_of_a_live_sender_are_not_accepted_with_its_answer() -> None:
+def test_old_packets_of_a_live_sender_are_not_accepted_with_its_response() -> None:
     a, b = Node(1), Node(2)
     recorded = a.say()
     for _ in range(RECENT):
@@ -135,7 +135,7 @@ def test_a_malformed_contact_is_ignored(payload: bytes) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["say", "replay", "restart"]), st.integers(0, 500))))
-def test_no_packet_is_accepted_twice_or_from_an_earlier_start(
+def test_no_packet_is_accepted_twice_or_from_an_earlier_process(
     steps: list[tuple[str, int]],
 ) -> None:
     """An attacker replays recorded packets to every node in any order."""
@@ -155,7 +155,7 @@ def test_no_packet_is_accepted_twice_or_from_an_earlier_start(
         match step:
             case "say":
                 deliver(nodes[at].say(), 1 - at)
-                assert nodes[1 - at].accepted, "what is said between the living is heard"
+                assert nodes[1 - at].accepted, "a packet between live nodes was dropped"
             case "replay" if wires:
                 nodes[at].hear(wires[number % len(wires)])
             case "restart":
@@ -168,7 +168,7 @@ def test_no_packet_is_accepted_twice_or_from_an_earlier_start(
             assert all(sender == other.boot for sender, _ in node.accepted[heard:])
 
 
-def test_a_challenge_for_another_node_is_not_answered() -> None:
+def test_a_challenge_for_another_node_is_ignored() -> None:
     a, b, c = Node(1), Node(2), Node(3)
     question = b.answer(a.say())
 

@@ -37,7 +37,7 @@ SESSION = SessionId(7)
 
 
 class Log:
-    """Applies each command to several machines."""
+    """Applies each command to several replicas of the state machine."""
 
     def __init__(self, *machines: OwnershipMachine, epoch: int = 1) -> None:
         self.machines = machines
@@ -59,7 +59,7 @@ class Log:
         return OwnershipMachine.decode_result(self.apply(encode(command)))
 
 
-# The machine.
+# State machine.
 
 
 def test_revisions_contain_the_epoch_of_the_cluster() -> None:
@@ -88,7 +88,7 @@ def test_each_change_publishes_one_new_snapshot() -> None:
 
 
 @pytest.mark.parametrize("command", [b"", b"\xc1", b"\x93\x01\x01\x01", encode([9, 1])])
-def test_every_member_refuses_a_malformed_command_in_the_same_way(command: bytes) -> None:
+def test_every_member_rejects_a_malformed_command_in_the_same_way(command: bytes) -> None:
     log = Log(OwnershipMachine(), OwnershipMachine())
 
     refused = OwnershipMachine.decode_result(log.apply(command))
@@ -97,7 +97,7 @@ def test_every_member_refuses_a_malformed_command_in_the_same_way(command: bytes
     assert log.machines[0].snapshot() == b""
 
 
-def test_a_refused_command_returns_a_result() -> None:
+def test_a_rejected_command_returns_a_result() -> None:
     refused = Log(OwnershipMachine()).do(proposal(9, "abc"))
 
     assert isinstance(refused, CommandRejected)
@@ -121,7 +121,7 @@ def test_a_restored_state_behaves_like_the_original() -> None:
     assert restored.snapshot() == machine.snapshot()
 
 
-def test_the_empty_state_is_frozen_as_no_bytes() -> None:
+def test_the_snapshot_of_the_empty_state_is_empty() -> None:
     told: list[Ring] = []
     machine = OwnershipMachine(told.append)
     assert machine.snapshot() == b""
@@ -134,7 +134,7 @@ def test_the_empty_state_is_frozen_as_no_bytes() -> None:
 
 
 @pytest.mark.parametrize("data", [b"\x90", b"xy"])
-def test_restoring_malformed_bytes_is_refused_and_changes_nothing(data: bytes) -> None:
+def test_restoring_malformed_bytes_is_rejected_and_changes_nothing(data: bytes) -> None:
     machine = OwnershipMachine()
     Log(machine).do(proposal(1, "abc"))
     before = machine.state
@@ -145,7 +145,7 @@ def test_restoring_malformed_bytes_is_refused_and_changes_nothing(data: bytes) -
     assert machine.state is before
 
 
-def test_different_states_are_frozen_as_different_bytes() -> None:
+def test_different_states_have_different_snapshots() -> None:
     machine = OwnershipMachine()
     log = Log(machine)
     frozen = [machine.snapshot()]
@@ -164,7 +164,7 @@ def test_the_ring_ignores_ended_sessions() -> None:
     assert machine.on_sessions_ended((SESSION,), stamp) == ()
 
 
-# The proposer.
+# Proposer.
 
 
 class Group:
@@ -289,7 +289,7 @@ async def test_the_planner_runs_again_after_a_failed_command(
         assert group.members() == "abc"
 
 
-async def test_a_refused_command_is_not_repeated_without_a_pause(
+async def test_a_rejected_command_is_retried_only_after_a_delay(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with at_work() as group:

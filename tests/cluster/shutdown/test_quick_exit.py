@@ -67,7 +67,7 @@ def notes(cluster: Cluster, kind: type) -> list[Any]:
 @pytest.mark.parametrize("end", ["killed", "stopped", "silent", "mostly silent"])
 @pytest.mark.parametrize("delay", [0.0, 3.0, 8.0])
 @pytest.mark.seeds(1)
-def test_a_client_whose_cluster_is_gone_closes_within_a_second(
+def test_a_client_whose_cluster_is_down_closes_within_a_second(
     end: str, delay: float, seed: int
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -83,7 +83,7 @@ def test_a_client_whose_cluster_is_gone_closes_within_a_second(
                 for number in range(2 if end == "mostly silent" else 3):
                     cluster.crash(number, silent=end != "killed")
             await cluster.sleep(delay)
-            await client.call(price)  # Its trace has to go to the members.
+            await client.call(price)  # The client has to send this call's trace to the members.
             began = cluster.now
         await cluster.stop(3)
 

@@ -1,4 +1,4 @@
-"""A stopped voter keeps its vote; a leaving one gives it up."""
+"""A voter keeps its vote when it stops, and gives it up when it is decommissioned."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def voters(cluster: Cluster) -> set[str]:
 
 
 async def votes(cluster: Cluster, *names: str, within: float = 60.0) -> None:
-    """Wait until exactly these nodes vote."""
+    """Wait until exactly these nodes are voters."""
 
     def is_so() -> bool:
         leading = [node for node in cluster.nodes if node.statistics().role == "leader"]
@@ -50,7 +50,7 @@ def test_a_rolling_restart_keeps_every_vote(seed: int) -> None:
             await cluster.wait_until(lambda: len(cluster.nodes) == 3, 5.0, "it opened")
             await cluster[number].wait_ready(30.0)
             await cluster.ready()
-        # A ready voter votes, so another one may fail at once.
+        # A ready voter is already voting, so the cluster can lose another one right away.
         cluster.crash(cluster.leader())
         survivor = cluster.nodes[0]
         await survivor.config.set("ledger", 3, timeout=20.0)
@@ -168,7 +168,7 @@ def test_votes_move_to_nodes_with_a_disk_as_they_join() -> None:
 
 
 @pytest.mark.parametrize("seeds", [5, 2])
-def test_a_group_is_founded_by_the_nodes_with_a_disk_if_a_seed_has_one(seeds: int) -> None:
+def test_a_group_is_bootstrapped_by_the_nodes_with_a_disk_if_a_seed_has_one(seeds: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(5):
             cluster.start(number, **({"data_dir": None} if number < 2 else {}))
@@ -180,7 +180,7 @@ def test_a_group_is_founded_by_the_nodes_with_a_disk_if_a_seed_has_one(seeds: in
     run_cluster(scenario, 5, seed=3, seeds=seeds, first=0, settings=QUICK)
 
 
-def test_a_node_that_leaves_for_good_gives_up_its_vote_at_once() -> None:
+def test_a_decommissioned_node_gives_up_its_vote_immediately() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(4):
             cluster.start(number, leave_on_stop=number == 1)
@@ -217,7 +217,7 @@ def test_the_only_voter_does_not_leave_while_the_last_other_node_is_cut_off() ->
     run_cluster(scenario, 2, seed=1)
 
 
-def test_a_node_does_not_wait_for_a_process_that_has_ended_with_its_data() -> None:
+def test_a_node_does_not_wait_for_a_process_that_has_exited_and_lost_its_data() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(2):
             cluster.start(number, data_dir=None)
@@ -233,7 +233,7 @@ def test_a_node_does_not_wait_for_a_process_that_has_ended_with_its_data() -> No
     run_cluster(scenario, 2, seed=1, first=0)
 
 
-async def test_requests_to_gossip_after_the_end_of_the_node_are_ignored() -> None:
+async def test_gossip_requests_after_shutdown_are_ignored() -> None:
     async with microos.open(settings=Settings.local()) as node:
         membership = node._kernel.members.gossip
 

@@ -1,8 +1,8 @@
-"""A node with services, data and constant load, for the tests of the console.
+"""A node with services, data and constant load, for the console tests.
 
     MICROOS_SECRET=... python tests/http/console/shop.py NAME FOLDER SEED...
 
-Some of its data try to become a part of the page, or contain control characters.
+Some of its data attempts HTML injection or contains control characters.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ stock = microos.Service("stock", version="1.3")
 
 @orders.rpc
 async def place(item: str, count: int = 1) -> str:
-    """Take an item from the stock, and charge the card."""
+    """Take an item from stock and charge the card."""
     node = microos.current_node()
     cents = await node.call(take, item, count)
     await node.call(charge, cents)
@@ -54,7 +54,7 @@ async def take(item: str, count: int) -> int:
 
 @orders.on("order.placed", group="mailer", durable=True)
 async def mail(order: Any) -> None:
-    """Nothing to do: the group appears in the console."""
+    """Do nothing; the handler exists so that its group appears in the console."""
 
 
 async def fill(node: microos.Node, folder: Path) -> None:
@@ -77,7 +77,7 @@ async def fill(node: microos.Node, folder: Path) -> None:
 
 
 async def persistently(*steps: Callable[[], Awaitable[object]]) -> None:
-    """Run each step until it succeeds: on a slow machine, a new cluster may not answer in time."""
+    """Retry each step until it succeeds, since a new cluster may time out on a slow machine."""
     for step in steps:
         while True:
             try:

@@ -34,7 +34,7 @@ pytestmark = [
     pytest.mark.proc,
     pytest.mark.slow,
     pytest.mark.browser,
-    pytest.mark.xdist_group("console"),  # One process starts the cluster.
+    pytest.mark.xdist_group("console"),  # Run in one worker, so that the cluster starts only once.
 ]
 
 VIEWS = (
@@ -43,13 +43,13 @@ VIEWS = (
 )
 
 HOSTILE_VIEWS = ("logs", "events", "config", "store", "databases")
-"""They show values of `shop.HOSTILE`."""
+"""The views that display `shop.HOSTILE`."""
 
 LOOKS: Any = (("light", 1440), ("dark", 390), ("dark", 1440), ("light", 390))
-"""Theme, and width of the window. Without `--scale 2`, the first two."""
+"""Pairs of theme and window width. Only the first two run without `--scale 2`."""
 
 FAULTS = Path(__file__).with_name("faults.js").read_text(encoding="utf-8")
-"""A function that returns the faults of the layout."""
+"""A JavaScript function that returns the page's layout problems."""
 
 SECRET = {"MICROOS_SECRET": format_key(b"k" * KEY_SIZE)}
 
@@ -63,13 +63,13 @@ def double(number: int, unit: str = "s") -> str:
 
 class Console(NamedTuple):
     node: Any
-    """Serves the console. Of `microos.blocking`."""
+    """The `microos.blocking` node that serves the console."""
     others: Processes
     shop: subprocess.Popen[str]
     url: str
     browser: Browser
     page: Page
-    """Shows the console with the token of the node."""
+    """The console URL, including the node's token."""
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +91,7 @@ def console(
     others.make(count, "--join", address)
     seeds = (*others.seeds, address)
     with ExitStack() as stack:
-        # It stops at once if all others have ended before.
+        # This node stops immediately if all the others have already exited.
         node = stack.enter_context(blocking.open(limits, settings=settings, seeds=seeds))
         stack.enter_context(others)
         for process in others.all:
@@ -115,7 +115,7 @@ def console(
 
 @contextmanager
 def shop_node(folder: Path, seeds: tuple[str, ...]) -> Iterator[subprocess.Popen[str]]:
-    """Run `shop.py` while the block runs. It prints `ready`."""
+    """Run `shop.py`, which prints `ready`, for the duration of the block."""
     command = [sys.executable, shop_program.__file__, "shop-1", str(folder), *seeds]
     environment = {**os.environ, **SECRET}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
@@ -127,7 +127,7 @@ def shop_node(folder: Path, seeds: tuple[str, ...]) -> Iterator[subprocess.Popen
 
 @contextmanager
 def opened(browser: Browser, url: str) -> Iterator[Page]:
-    """Open the console. The block may not cause an error in the page."""
+    """Open the console, and fail if the block causes an error in the page."""
     with browser.new_context(
         viewport={"width": 1440, "height": 900}, color_scheme="light", reduced_motion="reduce"
     ) as context:
@@ -141,14 +141,14 @@ def opened(browser: Browser, url: str) -> Iterator[Page]:
         )
         page.goto(url)
         yield page
-        # On a slow machine, a request may fail with the status 503. The page then shows why. After
-        # 401 it asks for a token. The login page has no icon, and the browser asks for one.
+        # On a slow machine a request may fail with 503, which the page reports. After a 401 it
+        # prompts for a token. The browser also requests an icon, which the login page doesn't have.
         expected = re.compile(" (401|503) |/favicon.ico")
         assert [text for text in errors if "error:" in text and not expected.search(text)] == []
 
 
 def show(page: Page, view: str) -> None:
-    """Open a view, and wait until its data are there."""
+    """Open a view and wait for its data to load."""
     page.evaluate("view => { location.hash = '#/' + view }", view)
     title = view.partition("/")[2] or view.capitalize()
     expect(page.locator("h1 > .truncate")).to_have_text(title.replace("Locks", "Locks and leaders"))
@@ -156,7 +156,7 @@ def show(page: Page, view: str) -> None:
     expect(page.locator("main .skeleton")).to_have_count(0)
 
 
-def test_each_view_is_readable_and_accessible_and_shows_stored_texts_as_text(
+def test_each_view_is_readable_and_accessible_and_escapes_stored_strings(
     console: Console, scale: int
 ) -> None:
     page = console.page
@@ -171,8 +171,9 @@ def test_each_view_is_readable_and_accessible_and_shows_stored_texts_as_text(
             where = f"{view}, {theme}, {width} pixels"
             assert page.evaluate(FAULTS) == [], where
             assert page.locator("main script, main img").count() == 0, where
-            if width == 1440 or scale > 1:  # Axe takes long.
-                root = "html" if view == VIEWS[0] else "main"  # The rest is the same.
+            if width == 1440 or scale > 1:  # Axe is slow.
+                # Everything outside `main` is the same in every view.
+                root = "html" if view == VIEWS[0] else "main"
                 assert page.evaluate(SERIOUS, root) == [], where
     page.emulate_media(color_scheme="light")
     page.set_viewport_size({"width": 1440, "height": 900})
@@ -185,14 +186,15 @@ SERIOUS = """async root => {
   return violations.filter(each => ['serious', 'critical'].includes(each.impact))
     .map(each => [each.id, each.nodes[0].html])
 }"""
-"""Returns the problems that keep some users from using a part of the page. Of long lists, it checks
-the first twelve rows."""
+"""A JavaScript function that returns serious accessibility violations. It checks only the first
+twelve rows of long lists.
+"""
 
 
 def test_new_log_lines_appear_without_a_gap(console: Console) -> None:
     page = console.page
     show(page, "logs")
-    page.mouse.move(0, 0)  # The list does not move under the pointer.
+    page.mouse.move(0, 0)  # The list is paused while the pointer is over it.
     lines = page.locator(".logs .tx").filter(has_text="order placed")
     expect(lines.first).not_to_have_text(lines.first.text_content() or "")
     numbers = [int(text.partition("order=")[2]) for text in lines.all_text_contents()]
@@ -241,7 +243,7 @@ def test_the_keyboard_reaches_everything(console: Console) -> None:
     keyboard.type("customer-5")
     expect(page.locator("main tbody a.cover")).to_have_count(11)
 
-    # From the first element of the page, the tabulator reaches each control.
+    # Starting from the first element, the Tab key reaches every control.
     page.evaluate(
         """() => {
           document.activeElement.blur()
@@ -261,7 +263,7 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     node.auth.accounts.create("ann", secret="correct horse", scopes=["admin"], user=True)
     node.auth.accounts.create("console", secret="", scopes=["admin"], redirects=[console.url])
     node.config.set("quota", {"per_minute": 600})
-    node.config.value("quota", dict[str, int])  # This program declares the type.
+    node.config.value("quota", dict[str, int])  # This application declares the type.
     show(page, "overview")
     page.clock.install()
     page.get_by_role("button", name="Log in").click()
@@ -270,7 +272,7 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     expect(page.get_by_role("alert")).to_contain_text("token or session is invalid")
     token = page.get_by_label("URL or token")
     token.fill("new")
-    page.clock.fast_forward(2000)  # A page with a login connects again after a second.
+    page.clock.fast_forward(2000)  # A logged-in page reconnects after a second.
     expect(token).to_have_value("new")
     page.get_by_role("button", name="Log in with an account").click()
     page.get_by_label("Name").fill("ann")
@@ -286,7 +288,7 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     page.get_by_role("button", name="Review").click()
     expect(page.get_by_role("group", name="Diff")).to_contain_text("900")
     page.get_by_label("Reason").fill("more orders")
-    # Another change comes first, so this one may not overwrite it unseen.
+    # A concurrent change lands first, and this edit must not silently overwrite it.
     node.config.set("quota", {"per_minute": 700}, reason="earlier")
     save = page.get_by_role("button", name="Save version")
     expect(save).to_be_disabled()
@@ -376,7 +378,7 @@ def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) 
         bars = page.locator(".bars i").evaluate_all(
             "bars => bars.map(bar => [...bar.children].map(part => part.style.height).join(' '))"
         )
-    # Each bar has the errors, then the other lines. A clock that is ahead lands in the last one.
+    # Each bar stacks errors, then other lines. Future timestamps land in the last bar.
     shown = {index: bar for index, bar in enumerate(bars) if bar != "0% 0%"}
     assert shown == {0: "0% 50%", 30: "50% 50%", 59: "50% 0%"}
 
@@ -420,10 +422,10 @@ def test_dead_nodes_appear_in_the_overview(console: Console) -> None:
 
 
 def answer_for_large_cluster(route: Route) -> None:
-    """Answer as a cluster of 200 nodes with 50 services would do."""
+    """Fake the API responses of a cluster with 200 nodes and 50 services."""
     part = route.request.url.partition("/api/v1/")[2].partition("?")[0]
     if part not in LARGE:
-        route.fallback()  # The stream of changes.
+        route.fallback()  # The change stream.
         return
     meta = {"coordinator": "node-0", "time": 0, "duration_ms": 80, "nodes": 200}
     meta |= {"responded": 199, "missing": [{"node": "node-7", "reason": "dead"}]}
@@ -521,4 +523,4 @@ LARGE: dict[str, Any] = {
         ],
     },
 }
-"""By path: what the API would return."""
+"""The fake API responses, by path."""
