@@ -142,7 +142,7 @@ class NodeReadiness:
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
-        """Log why this node isn't ready or has no leader, after a delay or if a seed is at fault."""
+        """Log why this node isn't ready or has no leader, after a delay or on a seed problem."""
         healthy_at, logged = self._clock.now(), ""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))

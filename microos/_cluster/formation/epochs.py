@@ -138,8 +138,9 @@ class EpochMonitor:
             await group.barrier(deadline)
         machines = group.machines
         if not machines.applied:
-            raise NoQuorumError(f"this node has not received the cluster state yet:
-            {group.reason()}")
+            raise NoQuorumError(
+                f"this node has not received the cluster state yet: {group.reason()}"
+            )
         mark = SnapshotMark(machines.applied, Term(1), machines.configuration, machines.time)
         return machines.epoch, mark, machines.snapshot_only(numbers)
 
