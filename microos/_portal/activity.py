@@ -18,7 +18,7 @@ current_activity: ContextVar[Activity | None] = ContextVar("microos_activity", d
 
 
 class Activity:
-    """The application code that is run from within a block, including its middleware.
+    """Tracks the application code that a block starts, including its middleware.
 
         with Activity() as activity, trio.move_on_after(timeout):
             await handler()

@@ -133,9 +133,7 @@ class AsyncioBridge(Bridge):
             forks.close_in_children(loop, _unshare)
 
     def _wake(self, function: Callable[[], None]) -> None:
-        """Wake the application immediately or, under load, once per iteration of the node's
-        loop.
-        """
+        """Wake the application immediately or, under load, once per event loop iteration."""
         portal = self._portal
         if len(portal.requests) < BATCH_THRESHOLD or portal.has_ended:
             wake(self._loop, function)
@@ -188,9 +186,7 @@ class AsyncioBridge(Bridge):
     def send(
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:
-        """Start a coroutine in the node's thread, returning the request and its completion
-        future.
-        """
+        """Start a coroutine in the node's thread, and return the request and a future for it."""
         if asyncio.get_running_loop() is not self._loop:
             coroutine.close()
             raise RuntimeError(

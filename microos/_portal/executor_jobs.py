@@ -2,8 +2,8 @@
 
 Cancelling a task that awaits `asyncio.to_thread` or `run_in_executor` doesn't stop the thread, so
 the task's lease must outlast it. asyncio has no public way to reach such a job, but the callback
-that forwards a cancellation to it refers to it. That callback is gone once the future is cancelled,
-so jobs have to be recorded beforehand.
+that propagates cancellation holds a reference to it. That callback is removed once the future is
+cancelled, so jobs have to be recorded beforehand.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class ExecutorJobs:
     def __init__(self, activity: Activity) -> None:
         self._activity = activity
         self._jobs: dict[asyncio.Future[Any], Future[Any]] = {}
-        """Keyed by the asyncio future that wraps each job."""
+        """The jobs, keyed by the asyncio future that wraps each one."""
 
     @coroutine
     def watch(self, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:

@@ -2,8 +2,8 @@
 
     application ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ application
 
-A single wake-up drains the inbox. It costs several times as much as a request, so under load this
-amortizes it over many requests.
+Waking the thread costs several times as much as a request, so each wake-up drains the whole inbox,
+which amortizes that cost under load.
 
 The worker that is waiting on the pipe promotes another to take its place and then runs the first
 request itself (the leader/followers pattern). Compared with spawning a task per request, this
@@ -169,9 +169,7 @@ class Portal:
         self._idle: deque[trio.lowlevel.Task] = deque()
         self._nursery: trio.Nursery
         self._cleanups: dict[trio.CancelScope, None] | None = {}
-        """The cancel scopes of pending `wait_for_cleanup` calls, or None after
-        `abandon_cleanups`.
-        """
+        """The cancel scopes of pending `wait_for_cleanup` calls, or None once abandoned."""
 
     # In other threads.
 
@@ -263,7 +261,7 @@ class Portal:
             self.close()
 
     async def wait_for_cleanup(self, ended: trio.Event, timeout: float) -> None:
-        """Wait for application code to react to a cancellation, in a task that is cancelled too."""
+        """Wait for cancelled application code to finish, even if this task is cancelled too."""
         cleanups = self._cleanups
         if cleanups is not None:
             with trio.move_on_after(timeout, shield=True) as scope:
@@ -309,7 +307,7 @@ class Portal:
             item = await self._wait_for_work()
 
     async def _wait_for_work(self) -> Item | None:
-        """Wait until another worker hands over a request, or None for its place on the pipe."""
+        """Wait for a request from another worker, or for None to take over the pipe."""
         task = trio.lowlevel.current_task()
         self._idle.append(task)
 

@@ -59,7 +59,7 @@ STUCK_AFTER = 10.0
 """A handler that is still running this many seconds after its deadline is considered stuck."""
 
 _no_limit = trio.CapacityLimiter(inf)
-"""For functions submitted by a waiting thread, whose number those threads already bound."""
+"""The limiter for functions submitted by waiting threads, which already bound their number."""
 
 
 class _ThreadJob:
@@ -380,9 +380,7 @@ class ThreadBlock(HeldBlock):
             )
         self._process = forks.process
         self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
-        """Receives the context manager's value and exit function, and then None once it has
-        exited.
-        """
+        """Receives the context manager's value and exit function, then None once it has exited."""
         held = self._held = self._start(
             lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
@@ -402,7 +400,7 @@ class ThreadBlock(HeldBlock):
         if entered is None:
             held.result()
             raise AssertionError("the block ended before it began, without an exception")
-        if job is not None and job.is_abandoned:  # The cancellation may have crossed the entry.
+        if job is not None and job.is_abandoned:  # The cancellation may have raced with entry.
             held.cancel()
             self._updates.get()
             raise interruption_error(CANCELLED)

@@ -1,8 +1,9 @@
 """Service discovery from the local member table, so lookups need no I/O and can't fail.
 
 Services are part of their node's member record. They disappear with the node and need no
-deregistration, which rules out the orphaned services known from Consul (consul#1188, #9577).
-Readers on any thread share one immutable snapshot, which is replaced whenever membership changes.
+deregistration, which rules out the orphaned registrations that Consul users have reported
+(consul#1188, #9577). Readers on any thread share one immutable snapshot, which is replaced whenever
+membership changes.
 """
 
 from collections import deque
@@ -359,7 +360,7 @@ class Discovery(Handle):
 
     @any_thread
     def services(self) -> tuple[str, ...]:
-        """Return the sorted names of all known services. Thread-safe."""
+        """Return the sorted names of all known services, except internal ones. Thread-safe."""
         return tuple(name for name in self._snapshot if not is_internal(name))
 
     @any_thread
@@ -460,7 +461,7 @@ class Discovery(Handle):
 
     @any_thread
     def subscribe(self, service: str) -> Changes:
-        """Subscribe to the changes to a service's instances. Thread-safe.
+        """Subscribe to changes in a service's instances. Thread-safe.
 
         Existing instances are reported first, as `created`, so applying every change reproduces
         `instances`. If you read slowly, several changes to one instance are coalesced.
@@ -534,7 +535,7 @@ class Discovery(Handle):
                 or member.node_id in retained
             ):
                 services = self._decode_services(member, records)
-                # `Member` objects are only replaced when they change, so identity is enough.
+                # `GossipMember` objects are only replaced when they change, so identity is enough.
                 last_seen, entries = known.get(member.node_id, (None, ()))
                 if last_seen is not member:
                     health = health_of(member)

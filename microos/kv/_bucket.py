@@ -66,9 +66,7 @@ TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
 
 VERSION_LIMIT = 1 << 127
-"""An upper bound on versions, even if a faulty node advances the clock
-(`ring/version_clock.py`).
-"""
+"""No version reaches this, even if a faulty node advances the clock (`ring/version_clock.py`)."""
 
 
 class Item(msgspec.Struct, Generic[T], frozen=True):
@@ -111,9 +109,9 @@ class Bucket(Handle, Generic[T]):
     or bytes, from 1 to 1,024 bytes long, and an encoded value may be up to 1 MiB. Values are
     validated against the bucket's type whenever they are written or read.
 
-    In addition to the exceptions that it lists, an operation raises `TypeError` or `ValueError` for
-    an invalid argument, `LimitError` for a key that is empty or too long, and `UnauthorizedError`
-    if the authorization policy denies access to the bucket.
+    In addition to the exceptions listed below, every operation raises `TypeError` or `ValueError`
+    for an invalid argument, `LimitError` for a key that is empty or too long, and
+    `UnauthorizedError` if the authorization policy denies access to the bucket.
 
     Reads can be cancelled safely at any time. A cancelled write may or may not take effect, as if
     it had raised `UncertainError`.
@@ -159,7 +157,7 @@ class Bucket(Handle, Generic[T]):
         Args:
             key: The key, as a string or bytes.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             NoQuorumError: If too few replicas responded in time.
@@ -189,7 +187,7 @@ class Bucket(Handle, Generic[T]):
         Args:
             key: The key, as a string or bytes.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             NoQuorumError: If too few replicas responded in time.
@@ -214,7 +212,7 @@ class Bucket(Handle, Generic[T]):
         Args:
             key: The key, as a string or bytes.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             NoQuorumError: If too few replicas responded in time.
@@ -232,7 +230,7 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> dict[K, T]:
-        """Return a dictionary with the values of those `keys` that exist.
+        """Return a dictionary of the values of `keys`, omitting any that don't exist.
 
         The keys are read concurrently, in batched requests to each replica owner. Every value is as
         fresh as one returned by `get`, but together they don't form an atomic snapshot.
@@ -290,7 +288,8 @@ class Bucket(Handle, Generic[T]):
 
         Every key that exists throughout the scan is yielded exactly once, even if nodes join, leave
         or fail. Keys that are written or deleted during the scan may or may not appear. The
-        iterator raises the same errors as `get`, and you can keep iterating after one.
+        iterator raises the same errors as `get`, and you can keep iterating after one. A scan
+        with a string prefix can't get past a key that isn't valid UTF-8, so use bytes for those.
 
         Args:
             prefix: Yield only the keys that start with this prefix. Defaults to all keys. Keys are
@@ -402,12 +401,12 @@ class Bucket(Handle, Generic[T]):
             if_absent: If true, write only if the key doesn't exist. Defaults to False.
             if_version: If given, write only if the key currently has this version
                 (compare-and-set). Passing 0 is equivalent to `if_absent=True`.
-            version: Retries a write idempotently, given the version from the `UncertainError` that
+            version: To retry a write idempotently, pass the version from the `UncertainError` that
                 it raised. The retry never overwrites a newer value. This works only for the
                 cluster's in-memory buckets, and can't be combined with a condition.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
-                Conditional writes always use `"quorum"`.
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+                Conditional writes always use a quorum, and passing `"one"` raises `TypeError`.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             ConflictError: If the condition failed. The reason is `exists`, `version` or `absent`.
@@ -516,8 +515,8 @@ class Bucket(Handle, Generic[T]):
             key: The key, as a string or bytes.
             if_version: If given, delete only if the key currently has this version.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
-                Conditional deletes always use `"quorum"`.
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+                Conditional deletes always use a quorum, and passing `"one"` raises `TypeError`.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             ConflictError: If the key doesn't have the version `if_version`.
@@ -560,6 +559,7 @@ class Bucket(Handle, Generic[T]):
                 was changed.
             UncertainError: If the write wasn't acknowledged in time. It may still take effect.
             LimitError: If the new value is too large, or the store is full.
+            RejectedError: If the stored value doesn't match the bucket's type.
             TypeError: If `change` returns a value that doesn't match the bucket's type.
 
         Example:
@@ -610,7 +610,7 @@ class Bucket(Handle, Generic[T]):
     ) -> int:
         """Atomically add `amount` to a counter and return the result. A missing key counts as 0.
 
-        A call that returns has been counted exactly once.
+        If the call succeeds, the increment has been applied exactly once.
 
         Args:
             key: The key, as a string or bytes.
@@ -622,8 +622,9 @@ class Bucket(Handle, Generic[T]):
         Raises:
             UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
                 was changed.
-            UncertainError: If the outcome is unknown. The call was counted once or not at all.
+            UncertainError: If the outcome is unknown. The increment is applied at most once.
             LimitError: If the store is full.
+            RejectedError: If the stored value doesn't match the bucket's type.
 
         Example:
             >>> hits = node.kv.bucket("hits", int)

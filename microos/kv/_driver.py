@@ -221,8 +221,8 @@ class StoreDriver:
     def is_ready(self) -> bool:
         """Whether this process is in the ring and every slot is fully replicated.
 
-        Unlike the node's readiness (`_handover.py`), this describes the whole ring and doesn't
-        latch. A node that owns no keys only waits for the ring to exist.
+        Unlike the node's readiness (`_handover.py`), this describes the whole ring and can become
+        false again. A node that owns no keys only waits for the ring to exist.
         """
         if not self._participates:
             return self._kernel.ring.current()[0].number > 0
@@ -234,7 +234,7 @@ class StoreDriver:
         return handover_backlog(self._kernel, self.core)
 
     def _announce_progress(self, core: StoreCore) -> None:
-        """Show draining owners that their data is moving, even while no slot is complete."""
+        """Announce fill progress, so that draining owners see it before any slot completes."""
         progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
         if progress != self._progress and self._clock.now() >= self._progress_due:
             self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
@@ -274,7 +274,7 @@ class StoreDriver:
             name: The name of the operation's span.
             begin: Starts the operation, given the core and the current time, and returns its
                 number.
-            deadline: How long to queue if too many operations are in flight.
+            deadline: When to stop queueing if too many operations are in flight.
             size: The number of bytes that the operation writes.
 
         Raises:
@@ -536,9 +536,7 @@ class StoreDriver:
         deadline: float,
         done: Callable[[Outcome], None],
     ) -> None:
-        """Send a request. `done` is called even if sending raises, or background work would
-        hang.
-        """
+        """Send a request. `done` is called even if sending raises, so nothing is left waiting."""
         backlog, size = self._backlog, 0
 
         def ended(outcome: Outcome) -> None:

@@ -148,7 +148,7 @@ class DurableStore:
         self._restores = 0
         self._turns = _UpdateTurns(self._clock)
         self._watchers: dict[int, dict[trio.Event, None]] = {}
-        """Keyed by name hash."""
+        """The events of the waiting watchers, keyed by name hash."""
         self._is_polling = False
         self._reads = MemberQuery(
             kernel, "microos.kv.durable", _decode_request, _decode_response, self._read
@@ -293,7 +293,7 @@ class DurableStore:
                 await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
             self._is_polling = False
-            self._wake_watchers(None)  # If the node has stopped, their next read will say so.
+            self._wake_watchers(None)  # If the node has stopped, their next read raises.
 
     def _wake_watchers(self, hashes: list[int] | None) -> None:
         for key in self._watchers if hashes is None else hashes:
@@ -435,9 +435,7 @@ class _UpdateTurns:
                 queue.remove(turn)
 
     def end(self, name: bytes, turn: trio.Event | None = None) -> None:
-        """End a key's current turn. If `turn` is given, do so only if it is still the current
-        one.
-        """
+        """End a key's current turn, unless `turn` is given and is no longer current."""
         queue = self._queues.get(name)
         if queue is not None and turn in (None, queue[0]):
             queue.popleft()

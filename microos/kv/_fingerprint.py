@@ -31,7 +31,7 @@ import msgspec
 from microos._base.exceptions import importable_name
 
 _BY_REPR = (float, complex, Decimal, date, timedelta, range)
-"""Classes whose own `repr` is complete. That of a subclass may not be."""
+"""Classes whose `repr` captures the entire value. A subclass's `repr` may not."""
 
 _SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
 
@@ -42,14 +42,14 @@ _BY_STR = (
     "pydantic.networks",
     "pydantic_core._pydantic_core",
 )
-"""Modules whose classes have a complete `str`. Naming them avoids importing them."""
+"""Modules whose classes are fully described by `str`. Listed by name to avoid importing them."""
 
 
 def fingerprint(value: object) -> bytes:
     """Return 32 bytes that identify a value.
 
     Raises:
-        TypeError: The value contains an unsupported object, or itself.
+        TypeError: If the value contains an unsupported object or a reference cycle.
     """
     try:
         return _digest(value)
@@ -104,7 +104,7 @@ def _contents(value: Any) -> str | bytes | None:
     if isinstance(value, datetime | time):
         base: Any = datetime if isinstance(value, datetime) else time
         zone = getattr(value.tzinfo, "key", None) or value.tzname()
-        # The override counts too, because that of pandas adds nanoseconds.
+        # Include the overridden method too, because pandas adds nanoseconds.
         return f"{base.isoformat(value)} {value.isoformat()} {value.fold} {zone}"
     if isinstance(value, _BY_REPR):
         return next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)

@@ -33,7 +33,7 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     if ring.paused == REMOVALS:
         down = sum(not core.is_up(member.owner) for member in ring.members)
         if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
-            return ""  # The ring stays paused until the dead return or are force-removed.
+            return ""  # The ring stays paused until the dead nodes return or are removed.
     if all(member.owner != me for member in ring.members):
         # Probation can last for minutes, and a ring with enough members doesn't need this node.
         on_probation = any(
@@ -70,7 +70,7 @@ def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[Replica
 def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     """Return the slots that a draining node still owns, or whose entries the owners may lack."""
     ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
-    # Nodes that have just joined count too, even before gossip has delivered their advert.
+    # Nodes that have just joined count too, even before gossip has delivered their metadata.
     staying = {member.node_id: advert_of(member) for member in kernel.members.staying()}
     recipients = [
         view

@@ -137,11 +137,11 @@ class Kv(Handle):
     ) -> Bucket[Any]:
         """Return a handle to a bucket. This performs no I/O, and buckets need not be created first.
 
-        A name is either durable or in memory, and the first durable write reserves it permanently.
-        Operations raise `RejectedError` with the reason `bucket_kind` if you use a reserved name
-        without `durable=True`, or pass `durable=True` for a name that has keys in memory. They
-        raise it with the reason `no_data_dir` if the bucket is durable but the voters have no data
-        directory.
+        A bucket is either durable or in-memory, and the first durable write reserves its name
+        permanently. Operations raise `RejectedError` with the reason `bucket_kind` if you use a
+        reserved name without `durable=True`, or pass `durable=True` for a name that has keys in
+        memory. They raise it with the reason `no_data_dir` if the bucket is durable but the voters
+        have no data directory.
 
         Args:
             name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
@@ -197,7 +197,7 @@ class Kv(Handle):
         """Return the key count, size and quota of all durable buckets combined.
 
         Args:
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             NoQuorumError: If a majority of the voters didn't respond in time.
@@ -227,7 +227,7 @@ class Kv(Handle):
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
 
-        Unlike `Node.wait_ready`, this describes the whole cluster and doesn't latch.
+        Unlike `Node.wait_ready`, this describes the whole cluster, and can become false again.
         """
         await self._driver.wait_ready()
 
@@ -247,7 +247,7 @@ class Kv(Handle):
         bucket can cost a request to every replica owner, so the result is limited to 100 names.
 
         Args:
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Raises:
             NoQuorumError: If too few replicas responded in time.
@@ -282,7 +282,7 @@ class Kv(Handle):
 
         Args:
             node: The dead node's name or ID.
-            timeout: In seconds. Defaults to the `kv.timeout` setting.
+            timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
 
         Returns:
             The number of replica owners removed, which is one for each of the node's processes that

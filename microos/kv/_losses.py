@@ -119,9 +119,7 @@ class DataLossReporter:
         self.machine = DataLossMachine()
         self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
-        """Losses awaiting a commit. Every member collects them, in case the leader changes
-        first.
-        """
+        """Losses awaiting a commit. All members collect them, in case the leader changes."""
         self._held_at = self._clock.now()
         kernel.machines.register(self.machine, lambda event: None)
         kernel.ring.has_application_data = self._has_application_data

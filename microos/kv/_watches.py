@@ -47,7 +47,7 @@ REREAD_INTERVAL = 1.0
 """Seconds between reads of a key for which the owners' reports are inconclusive."""
 
 LINGER = 5.0
-"""A key stays watched for one to two times this many seconds after its last wait."""
+"""Seconds between sweeps. A key stays watched for one or two sweeps after its last wait."""
 
 Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]
 
@@ -112,8 +112,7 @@ class KeyWatches:
             known: The header of the entry that was read last.
 
         Returns:
-            A newer header from one of the owners, or `known` if the key may have changed
-            unreported.
+            A newer header from one of the owners, or `known` if a change may have gone unreported.
         """
         key = self._keys.get(name)
         if key is None:

@@ -6,9 +6,9 @@
     hand over  this node no longer owns a slot: write what the owners lack to them, then drop it
     purge      remove old tombstones, once *every* owner has them
 
-A source counts if its replica is in sync and it has seen the slot's current position. Any M sources
-together hold every previously acknowledged write, because M + W > N. A later write is told that the
-slot has changed, and is retried on the new owners.
+A source counts if its replica is in sync and it has seen the slot's current position. With N owners
+and a write quorum of W, any N - W + 1 sources together hold every acknowledged write. A later
+writer learns that the slot has changed, and retries on the new owners.
 
 A replica also adopts each source's GC watermark (`store.py`). An entry at or below the watermark
 that no in-sync source has may predate a purged tombstone, so it is dropped when the fill completes.
@@ -51,7 +51,7 @@ from microos.ring.store import TOMBSTONE_SHARE
 from microos.settings import KvSettings
 
 TRANSFERS_MIN, TRANSFERS_MAX = 4, 64
-"""Bounds on the number of concurrent slot transfers."""
+"""The bounds on the number of concurrent slot transfers."""
 
 PAGES_IN_FLIGHT = 16
 """Transfers are pipelined up to this many full pages. Small slots then don't each cost a round trip
@@ -424,9 +424,7 @@ class AntiEntropy:
         return True
 
     def fetched(self, entries: int, size: int) -> None:
-        """Record a page's entry count and size in bytes, both of which are 0 if the fetch
-        failed.
-        """
+        """Record a page's entry count and size in bytes. Both are 0 if the fetch failed."""
         if entries:
             self._measure_page(entries, size)
         self._rate_limit_until += (size - limits.KV_PAGE_BYTES) / self._settings.transfer_rate

@@ -198,7 +198,7 @@ class StoreCore:
         self._in_sync_epochs: Mapping[ReplicaOwner, int] = {}
         self._zones: Mapping[NodeId, str] = {}
         self._under_replicated: int | None = None
-        """The cached count, or None if it must be recomputed."""
+        """The cached value of `under_replicated`, or None if it must be recomputed."""
         self._number = last_operation
         self._token = 0
         self._operations: dict[int, RingOperation] = {}
@@ -257,7 +257,7 @@ class StoreCore:
                 owners regardless.
             version: The version of an earlier write with an uncertain outcome, to retry that write.
                 If None, a new version is chosen.
-            deadline: In seconds on the node's clock.
+            deadline: When to give up, in seconds on the node's clock.
             flags: The entry's flags, either `EVICTABLE` or 0.
         """
         number = self._take_number(now)
@@ -718,7 +718,7 @@ class StoreCore:
                 operation.begin(now)
                 self._arm(operation)
 
-    # Services for operations, the fast path and anti-entropy.
+    # The context interface used by operations, the fast path and anti-entropy.
 
     def start(self, operation: RingOperation) -> None:
         if operation.number not in self._operations:

@@ -116,9 +116,7 @@ class RingState(msgspec.Struct, frozen=True):
         return _owners(self.current, self.next)
 
     def ring(self, before: Ring | None = None) -> Ring:
-        """Build a lookup snapshot, sharing unchanged replica sets with `before`. Takes about 1
-        ms.
-        """
+        """Build a lookup snapshot in about 1 ms, sharing unchanged replica sets with `before`."""
         replica_sets = [_active_sets(*pair) for pair in zip(self.current, self.next, strict=True)]
         if before is not None:
             both = zip(before.replica_sets, replica_sets, strict=True)
@@ -193,7 +191,7 @@ class SettleSlots(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class DecommissionOwners(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """An operator's declaration that owners are permanently dead. A wrong one can lose data."""
+    """An operator's declaration that owners are permanently dead. A mistake can lose data."""
 
     owners: tuple[ReplicaOwner, ...]
 
@@ -334,7 +332,7 @@ def is_valid_member(member: RingMember) -> bool:
 
 
 def _bad_request(needed: str) -> RingCommandRejected:
-    return RingCommandRejected("RejectedError", "bad_request", f"the command needs {needed}")
+    return RingCommandRejected("RejectedError", "bad_request", f"the command requires {needed}")
 
 
 def _stale(found: str) -> RingCommandRejected:

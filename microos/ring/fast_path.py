@@ -99,9 +99,7 @@ class SlotRoute(msgspec.Struct, frozen=True, gc=False):
     near: tuple[ReplicaOwner, ...]
     """The subset of `others` in this node's region."""
     needed: int
-    """The number of other owners needed for a quorum, counting the local replica if there is
-    one.
-    """
+    """The number of other owners needed for a quorum, after counting any local replica."""
 
     def readable(self, count: int) -> tuple[ReplicaOwner, ...]:
         """Return the candidates for `count` reads, preferring nearby owners if there are enough."""
@@ -259,7 +257,7 @@ class FastPathBatcher(Generic[W]):
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
-        """Handle the response to a request made at `revision`, or None if the request failed."""
+        """Handle the response to a request made at `revision`. It is None on failure."""
         raise NotImplementedError
 
     def clock_received(

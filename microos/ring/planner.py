@@ -72,7 +72,7 @@ SCORE_MAX = 4
 """A leader whose health score is this high or higher doesn't remove dead members."""
 
 PROBATION = Backoff(30.0, 16 * 60.0)
-"""How long a process must stay up after a crash before it may own keys."""
+"""How long a replacement process must stay up after a crash before it may own keys."""
 
 REMOVALS = "removals"
 """The pause reason that the planner uses. It never lifts a pause with a different reason."""

@@ -198,7 +198,7 @@ class Replica:
         return ReplicaResponse(code, self.ring.revision, self.stamps.peek(now), entry, promised)
 
     def _code(self, slot: int, revision: int) -> int:
-        """Return a code that says whose ring is outdated, if that matters for this slot."""
+        """Return a code indicating whose ring is outdated, if that matters for this slot."""
         ring = self.ring
         if ring.positions[slot] > revision:
             return ReplicaCode.NEWER_SLOT
@@ -451,4 +451,4 @@ class Replica:
             ),
             default=NO_VERSION,
         )
-        assert stamp_of(newest) <= self.stamps.peek(0.0), "a write may get a version below this"
+        assert stamp_of(newest) <= self.stamps.peek(0.0), "the clock is behind a stored version"

@@ -37,7 +37,7 @@ class RingResponseHandler(Protocol):
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
-        """Handle a response, or None if the request failed."""
+        """Handle the response, which is None if the request failed."""
 
 
 class AntiEntropyContext(Protocol):

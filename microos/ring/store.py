@@ -53,7 +53,7 @@ EVICTABLE_OVERHEAD = 160
 """The measured overhead in bytes of tracking an evictable value in the LRU list."""
 
 TOMBSTONE_RESERVE = 5
-"""Evictable values leave 1/5 of the memory free for tombstones, because each evicted value becomes
+"""Eviction keeps 1/5 of the memory limit free for tombstones, because each evicted value becomes
 a tombstone for a few seconds.
 """
 

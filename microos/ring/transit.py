@@ -8,7 +8,7 @@ replica. The receiver therefore estimates the delay in two ways and deducts the 
 | estimate | too high if |
 |---|---|
 | its version clock minus the message's `stamp` | the sender hasn't yet seen a faster clock |
-| by `sent`, relative to the sender's fastest message | the sender's clock has fallen behind |
+| its age by `sent`, relative to the fastest message | the sender's clock has fallen behind |
 
 The first estimate also recalibrates the second, so drift and restarts don't accumulate.
 
@@ -55,7 +55,7 @@ LATE_MS = 1000
 version clocks follow each other with a lag of one network latency."""
 
 FIRST_CONTACT_MS = 100
-"""By how much a message's stamp may predate the first contact with its sender."""
+"""Milliseconds by which a message's stamp may predate the first contact with its sender."""
 
 PEERS_MAX = 4096
 """The number of senders whose clock offsets are kept, with least recently used eviction."""

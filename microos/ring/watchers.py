@@ -3,7 +3,7 @@
     watch(add, remove) ─▶ the stream's keys        poll ─▶ waits ─▶ changes (name, header)
 
 A stream reports a key's header when the key is added and after every change. Changes between two
-polls are coalesced, so a stream never holds more than one mark per key. A stream expires if its
+polls are coalesced, so a stream holds at most one pending change per key. A stream expires if its
 node stops polling. The watching side is in `kv/_watches.py`.
 """
 

@@ -20,7 +20,7 @@ SLOT_WIDTH = 1.0
 """The width of each slot, in seconds."""
 
 RESERVE = 10
-"""The retries allowed per ten seconds regardless of call volume."""
+"""The number of retries allowed per ten seconds regardless of call volume."""
 
 
 class RetryBudget:
@@ -43,7 +43,7 @@ class RetryBudget:
         """Withdraw one retry from the budget, and return whether that was possible.
 
         Args:
-            share: The retries allowed per call, between 0 and 1.
+            share: The number of retries allowed per call, between 0 and 1.
         """
         self._advance(now)
         if self.used + 1 > RESERVE + share * sum(self._calls):

@@ -56,7 +56,7 @@ class HandlerDeadline:
 
 
 current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)
-"""Set by `call_context`."""
+"""The running handler's deadline, set by `call_context`."""
 
 MARGIN_MIN = 0.002
 MARGIN_RATIO = 0.05
@@ -299,7 +299,7 @@ class CallDispatcher:
     ) -> Any:
         """Send the request, and report its outcome to the balancer, circuit breaker and span.
 
-        We don't hold a stream's duration against its instance, nor a failure after the first item.
+        Neither a stream's duration nor a failure after its first item counts against the instance.
         """
         number, streams, span = call.attempt, call._streams, call.span
         if streams is not None:
@@ -435,7 +435,7 @@ def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainErro
     """Return the error for middleware that claims nothing happened after a request was sent."""
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so retry the call only if it is idempotent; "
-        f"afterwards its middleware raised {type(error).__name__}: {error}",
+        f"afterward its middleware raised {type(error).__name__}: {error}",
         reason="interrupted",
     )
 

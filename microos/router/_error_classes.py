@@ -29,7 +29,7 @@ LOCAL = ("_load", "_origin", CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
 DECLARED, UNDECLARED = b"d", b"u"
-"""The first byte of a field, which says whether it was encoded as its annotated type."""
+"""The first byte of a field, indicating whether it was encoded as its annotated type."""
 
 
 def is_application_error(error: MicroosError) -> bool:

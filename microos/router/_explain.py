@@ -38,7 +38,7 @@ class Ranked(msgspec.Struct, frozen=True):
     score: float
     """The estimated load. Among otherwise equal instances, the lowest score wins."""
     reasons: tuple[str, ...]
-    """Why the instance receives less traffic than others, or none. Empty if it isn't penalized."""
+    """The reasons why the instance receives reduced or no traffic. Empty if it isn't penalized."""
 
 
 class RankedCandidate(NamedTuple):

@@ -82,7 +82,7 @@ IN_FLIGHT_MIN = 16
 CAP_MAX = 1 << 16
 QUEUE_MAX = 1 << 20
 SERVICE_MAX_US = 3_600_000_000
-"""Reported values come from another node, so we clamp them to these maximums."""
+"""Upper bounds for reported values, which come from another node and may be invalid."""
 
 
 class EndpointLatency:
@@ -359,7 +359,7 @@ class LoadBalancer:
         return best
 
     def _shortlist(self, candidates: Sequence[Candidate]) -> Sequence[Candidate]:
-        """Return the most recently reported candidates plus a few random, possibly equal ones."""
+        """Return the most recently reported candidates, plus a few random ones (may repeat)."""
         recent = reversed(self._by_node.values())
         if candidates is not self.candidates:
             among = {candidate.node_id: None for candidate in candidates}

@@ -61,7 +61,7 @@ class Random(msgspec.Struct, frozen=True):
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """A retry policy, which limits how often a failed call is tried on another instance.
+    """A retry policy, which limits how many times a failed call is retried.
 
     A call is only retried when that is safe, because either its handler never started or the
     endpoint is idempotent. Retries use exponential backoff with jitter and stop at the call's
@@ -76,7 +76,7 @@ class Retry(msgspec.Struct, frozen=True):
     """
 
     attempts: int = 3
-    """The maximum attempts per call, including the first. From 1 to 100; defaults to 3."""
+    """The maximum number of attempts, including the first. From 1 to 100; defaults to 3."""
 
     budget: float = 0.1
     """The retry budget, as a fraction of the calls made in the last 10 seconds, on top of a reserve
@@ -112,11 +112,11 @@ class Breaker(msgspec.Struct, frozen=True):
 
     cooldown: float = 1.0
     """Seconds that the circuit initially stays open. Defaults to 1. The time doubles after each
-    failed probe, up to 30 seconds, and has ±50% jitter.
+    failed probe and has ±50% jitter. Both the initial and the doubled time are limited to 30.
     """
 
     minimum: int = 20
-    """The calls needed within `window` before `failure_ratio` applies. Defaults to 20."""
+    """The minimum call count within `window` before `failure_ratio` applies. Defaults to 20."""
 
     consecutive: int = 5
     """The number of consecutive failures that opens the circuit. Defaults to 5, as in Envoy."""

@@ -8,9 +8,10 @@
 | yes, or rejected | all others | never |
 
 An instance *declines* a call if it is draining or lacks the endpoint. Like gRPC's transparent
-retries, the call then moves to another instance immediately and free of charge, at most once per
-instance. All other retries are limited by the attempt count, the service's retry budget and the
-deadline. To avoid retry amplification, we don't retry a failure that a nested call already retried.
+retries, the call then moves to another instance immediately, at most once per instance and without
+counting as a retry. All other retries are limited by the attempt count, the service's retry budget
+and the deadline. To avoid retry amplification, we don't retry a failure that a nested call already
+retried.
 
 The first retry is immediate if there is an untried instance. Later ones wait for a random time
 between 0 and min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.

@@ -102,10 +102,10 @@ class Routes(Handle):
     ) -> None:
         """Send a share of a service's traffic to certain versions, and the rest to the others.
 
-        Calls with the same `key` always go to the same version, and calls that explicitly select a
-        version, node or labels aren't split. If the chosen version has no usable instance, the call
-        goes to another version. Earlier splits remain in the history of the `routes` document in
-        the `microos` config namespace.
+        Calls with the same `key` are assigned to the same version, and calls that explicitly select
+        a version, node or labels aren't split. If the chosen version has no usable instance, the
+        call goes to another version. Earlier splits remain in the history of the `routes` document
+        in the `microos` config namespace.
 
         If you cancel this method, the change may still take effect.
 
@@ -199,8 +199,8 @@ class Routes(Handle):
         except MicroosError:
             return  # The next analysis will try again.
         if splits.get(service) == reduced:
-            note = CanaryRolledBack(service, version, _error_rate(tried), _error_rate(others))
-            self._kernel.runtime.observe("router", note)
+            event = CanaryRolledBack(service, version, _error_rate(tried), _error_rate(others))
+            self._kernel.runtime.observe("router", event)
 
 
 def has_higher_error_rate(tried: SplitOutcomes, others: SplitOutcomes) -> bool:

@@ -28,9 +28,7 @@ class EndpointStatistics(msgspec.Struct, frozen=True):
     error: int
     """The number of calls that raised an error."""
     retries: int
-    """The number of attempts beyond the first, including hedges and declined calls that moved
-    on.
-    """
+    """The number of attempts beyond the first, including hedges and transparent retries."""
 
 
 class InstanceStatistics(msgspec.Struct, frozen=True):

@@ -43,7 +43,9 @@ OVERLOAD_WEIGHT = 0.5
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0
-"""A request is hedged after 0.1 s + 4 × the mean latency, or half its timeout if that is less."""
+"""A request is hedged after 0.1 s + 4 × the mean latency, or half its timeout if that is less, but
+never before twice the mean latency.
+"""
 
 WARNING_SHARE = 0.5
 """The fraction of calls for which an instance with a health warning is considered."""
@@ -52,7 +54,7 @@ NAMES_MAX = 8
 """The maximum number of names listed in an error message."""
 
 COMPARED_MAX = 256
-"""Don't suggest a similar name among more than this many, because `difflib` would be too slow."""
+"""The maximum number of names searched for a suggestion, because `difflib` is slow."""
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
@@ -89,11 +91,11 @@ class ServiceView:
         self.pool = LoadBalancer(caller, random)
         self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
-        """Keyed by node ID."""
+        """The service's instances, keyed by node ID."""
         self.unhealthy: dict[str, str] = {}
         """The health of each instance with a failing or warning check, keyed by node ID."""
         self.endpoints: dict[str, EndpointView] = {}
-        """Keyed by endpoint name."""
+        """The endpoints that have been called, keyed by name."""
         self.was_known = False
         """Whether we have ever seen an instance of the service."""
         self.services: Collection[str] = ()
@@ -105,7 +107,7 @@ class ServiceView:
         self.zone = ""
         """This node's zone, or an empty string if it has none."""
         self.near: LocalityPreference | None = None
-        """None if zones make no difference to routing."""
+        """The nearby instances, or None if zones make no difference to routing."""
         self.splits: tuple[TrafficSplit, ...] = ()
         """The service's traffic splits, in order of precedence."""
 

@@ -25,12 +25,12 @@ class ReassemblyStatus(Enum):
     """The state of a body after a chunk has been added."""
 
     MORE = "more"
-    COMPLETE = "whole"
+    COMPLETE = "complete"
     MISSING = "missing"
     """An earlier chunk was lost."""
     FULL = "full"
-    """Partial bodies would exceed `limits.RPC_ARRIVING_MAX` on this link, or
-    `limits.RPC_ARRIVING_TOTAL` across all links.
+    """Partial bodies would exceed `limits.RPC_REASSEMBLY_MAX` on this link, or
+    `limits.RPC_REASSEMBLY_TOTAL` across all links.
     """
 
 
@@ -46,7 +46,7 @@ class BodyReassembler(Generic[FirstFrame]):
     def __init__(self, total: ReassemblyTotal) -> None:
         self._total = total
         self.bodies: dict[int, tuple[FirstFrame, bytearray]] = {}
-        """Keyed by call ID. Read-only."""
+        """The partial bodies, keyed by call ID. Read-only."""
         self.deadlines: dict[int, float] = {}
         """The caller's deadline for each partial call. Unused for responses."""
         self.size_bytes = 0

@@ -9,7 +9,7 @@
 
 A call is *pending* at the caller and *running* at the callee. Each side enforces the deadline
 independently: the caller fails the call and sends a `CancelFrame`, while the callee stops the
-handler and sends nothing. Lost, late and crossing frames therefore need no acknowledgement, and a
+handler and sends nothing. Lost, late and crossing frames therefore need no acknowledgment, and a
 frame for an unknown call is simply dropped. A call that may have been delayed in transit is *held*
 until the callee has worked out how much time remains (`peer_clock.py`).
 
@@ -18,8 +18,8 @@ the handler can't have run (`UnavailableError`); afterwards it may have (`Uncert
 
 Flow control uses backpressure rather than dropping or rejecting calls. A call waits for a slot in
 its lane (`lanes.py`), and at most one window of frames is handed to the link at a time. The rest
-stays queued here until the driver calls `resume` to report that the link has drained. A caller
-keeps its slot until the response arrives, which bounds the responses queued at the callee.
+stays queued here until the driver calls `resume` to report that the link has drained. A call keeps
+its slot until the response arrives, which bounds the responses queued at the callee.
 
 This is a hot path, so a call costs a few dictionary entries, with no timer and no logging. Since
 most calls finish long before their deadlines, we don't keep them sorted by deadline; `wake` scans

@@ -1,6 +1,6 @@
 """Flow control for one connection: separate call budgets, and a fair share of the link for each.
 
-    call ─▶ Lane.waiting ─▶ (a slot is free) ─▶ SendQueue ─▶ (the link has drained) ─▶ frames
+    call ─▶ lane.waiting ─▶ (a slot is free) ─▶ SendQueue ─▶ (the link has drained) ─▶ frames
                                    response ───────┘
 
 Every call belongs to a *lane*, which limits how many calls are in flight. Lanes share no slots, so
@@ -10,7 +10,7 @@ traffic in one lane can't exhaust another:
 |---|---|---|
 | to an internal endpoint (`microos.*`) | one per endpoint | `limits.RPC_CALLS_MAX` |
 | to an application endpoint | one per nesting depth | `limits.RPC_CALLS_MAX` |
-| streams and long polls | as above, apart from unary calls | `limits.STREAMS_MAX` |
+| streams and long polls | as above, separate from unary calls | `limits.STREAMS_MAX` |
 | requests for stream items | one per endpoint | one for every possible stream |
 
 A call made by a handler is one level deeper than the call being handled. If both shared a lane,

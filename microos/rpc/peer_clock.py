@@ -28,7 +28,7 @@ TOLERANCE_SHARE = 0.01
 """A delay of up to `TOLERANCE` seconds plus this share of the budget isn't worth a round trip."""
 
 DRIFT = 200e-6
-"""Typical drift between two clocks. It could hide a delay, so idle time uses up the tolerance."""
+"""Typical clock drift (200 ppm). Drift could mask a delay, so the tolerance shrinks while idle."""
 
 ROUND_TRIP_MAX = 0.3
 """If the round trip takes more seconds than this, the `ClockResponse` was probably delayed too."""

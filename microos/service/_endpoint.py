@@ -330,7 +330,7 @@ class Endpoint(TypedContract):
             return codec.render(value, self.name) if is_json else codec.encode(value, self.name)
         except TypeError as error:
             if not isinstance(error.__cause__, InvalidValueError):
-                raise  # This came from one of the value's properties.
+                raise  # Raised by one of the value's properties.
             raise TypeError(
                 f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
                 f"returned something else: {error.__cause__}; fix the return value or the "

@@ -126,7 +126,7 @@ class ConcurrencyLimiter:
         self._mean_duration = 0.0
         """The moving average of call durations, in seconds."""
         self._late = 0.0
-        """The moving fraction of calls that are late."""
+        """A moving average of the fraction of calls that are late."""
 
     def protect(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls above the concurrency limit are shed."""

@@ -148,7 +148,7 @@ class Service:
         self._endpoints: dict[str, Endpoint] = {}
         self._subscriptions: dict[str, Subscription] = {}
         self._durable: dict[str, DurableSubscription] = {}
-        """Keyed by function name."""
+        """The durable subscriptions, keyed by function name."""
         self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._address = Address("", 0)
@@ -341,9 +341,9 @@ class Service:
                 stores the group's offsets under this name.
             timeout: Seconds after which the handler is cancelled. Defaults to 60.
             durable: Whether to handle events at least once. Defaults to False.
-            attempts: How often to try an event before publishing it to the dead-letter topic, which
-                is its own topic followed by `.dlq`. Retries back off exponentially from 1 to 60
-                seconds. Defaults to 20.
+            attempts: How many times to try an event before publishing it to the dead-letter topic,
+                which is its own topic followed by `.dlq`. Retries back off exponentially from 1 to
+                60 seconds. Defaults to 20.
             ordered: Whether events with the same key are handled one at a time, in order. Defaults
                 to True.
             start: Where the group starts if it doesn't exist yet: `"earliest"` handles the retained

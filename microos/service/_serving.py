@@ -4,7 +4,7 @@
 
 An error must accurately describe the caller's *own* request, so only these are sent unchanged:
 
-- a microos error about the request itself, such as invalid arguments (`about_request`);
+- a microos error about the request itself, such as invalid arguments (`mark_as_request_error`);
 - a `RejectedError` that the application created, or whose class it defined;
 - an `UnavailableError` that middleware created before the handler started.
 
@@ -67,7 +67,7 @@ Function = Callable[..., Awaitable[Any]]
 
 
 class HandlerRunner(NamedTuple):
-    """What is needed to run a handler in the right thread."""
+    """The context for running handlers in either the event loop or a worker thread."""
 
     adapter: Adapter
     node: Any
@@ -406,7 +406,7 @@ def _bind_function(
     return lambda *arguments: in_context(activity_context(), run(*arguments))
 
 
-# These functions run in the application's thread. Each has a twin for `def` handlers.
+# These functions run in the application's thread. Each has a counterpart for `def` handlers.
 
 
 async def _serve_async(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
