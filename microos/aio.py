@@ -19,7 +19,7 @@ from typing import Any, cast
 from microos._base.exports import dir_of_exports
 from microos._node.node import Node, current_node
 from microos._node.open import opener
-from microos._portal.event_loop import AsyncioBlock, AsyncioBridge
+from microos._portal.event_loop import AsyncioBlock, AsyncioFrontEnd
 from microos._portal.node_thread import NodeThread
 from microos._portal.proxy import OnEntered, RunningBlock
 from microos.service._service import Service
@@ -66,7 +66,7 @@ def open(
 
     def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
         loop = asyncio.get_running_loop()
-        manager = open_node(lambda portal, threads: AsyncioBridge(portal, loop, threads))
+        manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
         return NodeThread(manager, entered, done)
 
     block = AsyncioBlock(start, attrgetter("_for_application"), abort=Node.abort_shutdown)

@@ -191,7 +191,7 @@ class LazyNode:
         with self._lock:
             if self._failure is not None and self._failure is not known:
                 raise self._failure  # Another thread tried and failed while we waited.
-            if self._node is not None and self._node._bridge._portal.has_ended:
+            if self._node is not None and self._node._front_end._portal.has_ended:
                 block, self._block, self._node = self._block, None, None
                 assert block is not None
                 block.__exit__(None, None, None)  # Re-raises whatever stopped the node.

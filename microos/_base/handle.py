@@ -63,7 +63,7 @@ _in_caller: set[int] = set()
 
 
 class _Caller(threading.local):
-    bridge: Any = None
+    front_end: Any = None
     """The bridge of the proxy whose method is currently executing in this thread."""
 
 
@@ -82,32 +82,32 @@ def runs_in_caller(call: Coroutine[Any, Any, Any]) -> bool:
 
 
 def call_with_bridge(
-    bridge: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
+    front_end: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
 ) -> R:
-    """Call a function in this thread, routing its `in_node` calls through `bridge`."""
-    previous, _caller.bridge = _caller.bridge, bridge
+    """Call a function in this thread, routing its `in_node` calls through `front_end`."""
+    previous, _caller.front_end = _caller.front_end, front_end
     try:
         return function(*arguments, **options)
     finally:
-        _caller.bridge = previous
+        _caller.front_end = previous
 
 
 def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
     """Run a coroutine in the node's thread, from a coroutine marked with `in_caller`."""
-    return call if _caller.bridge is None else _hand_to_bridge(call)
+    return call if _caller.front_end is None else _hand_to_front_end(call)
 
 
 @coroutine
-def _hand_to_bridge(call: Coroutine[Any, Any, R]) -> Generator[Any, R, R]:
+def _hand_to_front_end(call: Coroutine[Any, Any, R]) -> Generator[Any, R, R]:
     return (yield call)
 
 
 def in_node_now(function: Callable[[], object]) -> None:
     """Run a short function in the node's thread, and block until it has returned."""
-    if _caller.bridge is None:
+    if _caller.front_end is None:
         function()
     else:
-        _caller.bridge.run_now(function)
+        _caller.front_end.run_now(function)
 
 
 async def run_inline(function: Callable[[], R]) -> R:
@@ -117,4 +117,4 @@ async def run_inline(function: Callable[[], R]) -> R:
 
 def caller_executor() -> Executor:
     """Return the executor for the calling application's callbacks."""
-    return run_inline if _caller.bridge is None else _caller.bridge.run_function
+    return run_inline if _caller.front_end is None else _caller.front_end.run_function

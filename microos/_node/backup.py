@@ -41,7 +41,7 @@ from microos.raft.composite import CompositeMachine
 from microos.raft.entry import SnapshotMark
 
 MACHINES = (config.NUMBER, accounts.NUMBER)
-BUCKET_MACHINES = (durable_machine.KEYS, durable_machine.NAMES)
+BUCKET_MACHINES = (durable_machine.KEYS_MACHINE, durable_machine.NAMES_MACHINE)
 EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 
 

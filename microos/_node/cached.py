@@ -191,7 +191,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 
     def call(*args: Any, **kwargs: Any) -> Any:
         with results.lookup(args, kwargs) as (node, lookup):
-            in_node = node._for_threads._bridge.run
+            in_node = node._for_threads._front_end.run
             while (data := in_node(lookup.find())) is not None:
                 with suppress(Exception):
                     return results.codec.decode(data)
@@ -201,7 +201,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 
     def run(operation: _Operation) -> None:
         node = handle_of(current_node())
-        node._for_threads._bridge.run(operation(results.cache_of(node)))
+        node._for_threads._front_end.run(operation(results.cache_of(node)))
 
     return call, run
 

@@ -30,7 +30,7 @@ from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
-from microos._portal.threads import ThreadBridge
+from microos._portal.threads import BlockingFrontEnd
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._auth import Auth
 from microos.auth._driver import AuthDriver
@@ -69,11 +69,11 @@ R = TypeVar("R")
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-MakeAdapter = Callable[[Portal, ThreadBridge], Adapter]
+MakeAdapter = Callable[[Portal, BlockingFrontEnd], Adapter]
 """Creates the adapter that runs the application's callbacks."""
 
 
-def in_own_loop(portal: Portal, threads: ThreadBridge) -> Adapter:
+def in_own_loop(portal: Portal, threads: BlockingFrontEnd) -> Adapter:
     return SameLoopAdapter()
 
 
@@ -137,7 +137,7 @@ class Node(Handle):
         self._services = (*services, node_service(self))
 
         self._portal = Portal(kernel.tasks.spawn)
-        threads = ThreadBridge(self._portal, settings.rpc.threads, runtime.observe)
+        threads = BlockingFrontEnd(self._portal, settings.rpc.threads, runtime.observe)
         adapter = make_adapter(self._portal, threads)
         runtime.loop.ping = adapter.ping
         kernel.shutdown.leases.overdue.callbacks.append(self._portal.abandon_cleanups)

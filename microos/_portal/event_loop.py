@@ -29,17 +29,17 @@ from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
 from microos._portal.portal import Portal, PortalRequest
 from microos._portal.proxy import (
-    Bridge,
     ForeignIterator,
+    FrontEnd,
     HeldBlock,
     Proxy,
     Send,
+    attach_failure_note,
     block_starter,
     make_proxy,
-    note_failure,
     to_application,
 )
-from microos._portal.threads import ThreadBridge
+from microos._portal.threads import BlockingFrontEnd
 
 BATCH_THRESHOLD = 4
 """With at least this many requests in flight, wake-ups of the application are batched."""
@@ -48,7 +48,7 @@ CANCEL_TIMEOUT = 5.0
 """Seconds that a call waits for the cleanup of a cancelled coroutine, which may never end. No lease
 depends on this (`_portal/activity.py`), and the wait ends with a shutdown's grace period."""
 
-SAME_CANCELLATION = 0.1
+CANCELLATION_WINDOW = 0.1
 """Seconds within which another cancellation counts as part of the first. `asyncio.run` cancels a
 task again if the main task has cancelled it without waiting, and that must not abandon data."""
 
@@ -88,7 +88,7 @@ def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
 
 
 async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in the node's thread, from an event loop that has no `AsyncioBridge`."""
+    """Run a coroutine in the node's thread, from an event loop that has no `AsyncioFrontEnd`."""
     loop = asyncio.get_running_loop()
     ended = loop.create_future()
     request = portal.send(coroutine, partial(wake, loop, partial(_resolve, ended)))
@@ -112,16 +112,16 @@ def _unshare(loop: Any) -> None:
     loop._make_self_pipe()
 
 
-class AsyncioBridge(Bridge):
+class AsyncioFrontEnd(FrontEnd):
     """Connects an asyncio application to its node.
 
     Args:
         loop: The application's event loop.
-        threads: The `ThreadBridge` for the application's other threads.
+        threads: The `BlockingFrontEnd` for the application's other threads.
     """
 
     def __init__(
-        self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: ThreadBridge
+        self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: BlockingFrontEnd
     ) -> None:
         self._portal = portal
         self.check_process = portal.check_process
@@ -138,7 +138,7 @@ class AsyncioBridge(Bridge):
         if len(portal.requests) < BATCH_THRESHOLD or portal.has_ended:
             wake(self._loop, function)
         else:
-            portal.at_end_of_turn(partial(wake, self._loop, function))
+            portal.call_after_runnable(partial(wake, self._loop, function))
 
     # Called by the application.
 
@@ -420,9 +420,9 @@ class AsyncioBlock(HeldBlock):
             if cancellation is None:
                 self._held.result()
             else:
-                note_failure(self._held, cancellation)
+                attach_failure_note(self._held, cancellation)
         else:
-            note_failure(self._held, error)
+            attach_failure_note(self._held, error)
         if cancellation is not None:
             raise cancellation
 
@@ -435,7 +435,7 @@ async def _wait_shielded(
     Callers must re-raise that very exception, because anyio recognizes its own by the message.
 
     Args:
-        abort: Called if a cancellation arrives after `SAME_CANCELLATION`.
+        abort: Called if a cancellation arrives after `CANCELLATION_WINDOW`.
     """
     cancellation, loop = None, future.get_loop()
     started = loop.time()  # det: the application's event loop
@@ -447,7 +447,7 @@ async def _wait_shielded(
                 await asyncio.wait([future])
             except asyncio.CancelledError as error:
                 cancellation = error
-                if abort is not None and loop.time() > started + SAME_CANCELLATION:
+                if abort is not None and loop.time() > started + CANCELLATION_WINDOW:
                     abort()
     return cancellation
 
@@ -455,12 +455,13 @@ async def _wait_shielded(
 class AsyncioBlockProxy(Proxy):
     """The asyncio proxy for a handle that is a context manager."""
 
-    _bridge: AsyncioBridge
+    _front_end: AsyncioFrontEnd
 
     async def __aenter__(self) -> Any:
-        bridge = self._bridge
+        front_end = self._front_end
         block = AsyncioBlock(
-            block_starter(self._handle, bridge._portal), lambda value: to_application(value, bridge)
+            block_starter(self._handle, front_end._portal),
+            lambda value: to_application(value, front_end),
         )
         value = await block.__aenter__()
         self.__dict__["_block"] = block
@@ -481,17 +482,17 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
 
     async def __anext__(self) -> Any:
         """Return the next item. An item that arrives during a cancellation is kept for later."""
-        return await self._bridge.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
+        return await self._front_end.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the previous request's result if it has one, or else run the coroutine."""
-        bridge = self._bridge
+        front_end = self._front_end
         is_sent = False
         try:
             while True:
                 if self._next is None:
                     is_sent = True
-                    self._next = bridge.send(coroutine)
+                    self._next = front_end.send(coroutine)
                 request, ended = self._next
                 try:
                     await asyncio.shield(ended)
@@ -500,7 +501,7 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
                     raise
                 self._next = None
                 if is_sent or not request.was_cancelled:
-                    return bridge.result(request)
+                    return front_end.result(request)
         finally:
             if not is_sent:
                 coroutine.close()

@@ -36,7 +36,7 @@ from microos.errors import MicroosError, NoQuorumError, UncertainError
 NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected", "cancelled"
 """The states of a request."""
 
-WORKERS_IDLE = 64
+IDLE_WORKERS_MAX = 64
 """The maximum number of idle worker tasks that are kept for reuse."""
 
 
@@ -280,7 +280,7 @@ class Portal:
         """The number of requests and functions that haven't started yet."""
         return len(self._inbox)
 
-    def at_end_of_turn(self, function: Callable[[], object]) -> None:
+    def call_after_runnable(self, function: Callable[[], object]) -> None:
         """Schedule a function to run after all currently runnable tasks."""
         if self._pipe_writer < 0:
             function()  # There are no workers before the first request.
@@ -298,11 +298,11 @@ class Portal:
                         await item.run(scope)
                     else:
                         item()
-                    if len(self._idle) >= WORKERS_IDLE:
+                    if len(self._idle) >= IDLE_WORKERS_MAX:
                         return
                     item = await self._wait_for_work()
             # The request was cancelled, so its scope can't be reused.
-            if len(self._idle) >= WORKERS_IDLE:
+            if len(self._idle) >= IDLE_WORKERS_MAX:
                 return
             item = await self._wait_for_work()
 

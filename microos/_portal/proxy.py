@@ -87,7 +87,7 @@ def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable
     return call
 
 
-class Bridge(Adapter, Protocol):
+class FrontEnd(Adapter, Protocol):
     """Lets one front end use the handles of a node that runs in another thread."""
 
     check_process: Callable[[], None]
@@ -129,29 +129,29 @@ class ForeignIterator:
         raise TypeError("an iterator can only be passed to an endpoint that takes a stream")
 
 
-def to_application(value: Any, bridge: Bridge) -> Any:
+def to_application(value: Any, front_end: FrontEnd) -> Any:
     """Convert a method's return value for use by the application."""
     if type(value) is CoroutineType:
-        return bridge.run(value)
-    return bridge.wrap(value) if isinstance(value, Handle) else value
+        return front_end.run(value)
+    return front_end.wrap(value) if isinstance(value, Handle) else value
 
 
 class Proxy:
     """Stands in for a handle in another thread."""
 
-    def __init__(self, handle: Handle, bridge: Bridge) -> None:
+    def __init__(self, handle: Handle, front_end: FrontEnd) -> None:
         self._handle = handle
-        self._bridge = bridge
+        self._front_end = front_end
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(f"{type(self._handle).__name__!r} has no attribute {name!r}")
-        self._bridge.check_process()
+        self._front_end.check_process()
         value = getattr(self._handle, name)
         if isinstance(value, MethodType):
-            value = self.__dict__[name] = _proxy_method(value, self._bridge)
+            value = self.__dict__[name] = _proxy_method(value, self._front_end)
         elif isinstance(value, Handle):
-            value = self.__dict__[name] = self._bridge.wrap(value)
+            value = self.__dict__[name] = self._front_end.wrap(value)
         return value
 
     def __dir__(self) -> list[str]:
@@ -161,10 +161,10 @@ class Proxy:
         return repr(self._handle)
 
 
-def make_proxy(base: type[Proxy], handle: Handle, bridge: Bridge) -> Proxy:
+def make_proxy(base: type[Proxy], handle: Handle, front_end: FrontEnd) -> Proxy:
     """Return a proxy that looks like its handle in `help()` and in Python's own error messages."""
     classes: Any = (base, type(handle))  # mypy doesn't consider them hashable.
-    return _proxy_class(*classes)(handle, bridge)
+    return _proxy_class(*classes)(handle, front_end)
 
 
 @functools.cache
@@ -196,7 +196,7 @@ def handle_of(value: Any) -> Any:
     return value._handle if isinstance(value, Proxy) else value
 
 
-def _proxy_method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
+def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]:
     """Wrap a handle's method so that the application can call it."""
     function = method.__func__
     # Calling an `async def` function only creates a coroutine.
@@ -207,13 +207,15 @@ def _proxy_method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
 
     @functools.wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
-        bridge.check_process()
+        front_end.check_process()
         if takes_stream:
-            arguments = tuple([bridge.to_node(argument) for argument in arguments])
+            arguments = tuple([front_end.to_node(argument) for argument in arguments])
         if is_safe_here:
-            return to_application(call_with_bridge(bridge, method, *arguments, **options), bridge)
+            return to_application(
+                call_with_bridge(front_end, method, *arguments, **options), front_end
+            )
         return to_application(
-            bridge.run_now(functools.partial(method, *arguments, **options)), bridge
+            front_end.run_now(functools.partial(method, *arguments, **options)), front_end
         )
 
     return call
@@ -229,7 +231,7 @@ class RunningBlock(Protocol):
         """Raise the exception that it exited with, if any. Only call this after it has exited."""
 
 
-def note_failure(block: RunningBlock, error: BaseException) -> None:
+def attach_failure_note(block: RunningBlock, error: BaseException) -> None:
     """If the node's side of a block failed, attach that to the application's exception."""
     try:
         block.result()

@@ -28,14 +28,14 @@ from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_c
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, PortalRequest, interruption_error
 from microos._portal.proxy import (
-    Bridge,
     ForeignIterator,
+    FrontEnd,
     HeldBlock,
     Proxy,
     Send,
+    attach_failure_note,
     block_starter,
     make_proxy,
-    note_failure,
     to_application,
 )
 from microos.errors import OverloadedError, UnavailableError
@@ -176,7 +176,7 @@ class _HandlerPool:
             raise mark_as_request_error(overloaded)
 
 
-class ThreadBridge(Bridge):
+class BlockingFrontEnd(FrontEnd):
     """Connects an application's threads to its node.
 
     Args:
@@ -416,23 +416,24 @@ class ThreadBlock(HeldBlock):
         except BaseException as interruption:  # Raised by a signal handler.
             if self._abort is not None:
                 self._abort(self._value)
-                note_failure(self._held, interruption)
+                attach_failure_note(self._held, interruption)
             raise
         if error is None:
             self._held.result()
         else:
-            note_failure(self._held, error)
+            attach_failure_note(self._held, error)
 
 
 class ThreadBlockProxy(Proxy):
     """The blocking proxy for a handle that is a context manager."""
 
-    _bridge: ThreadBridge
+    _front_end: BlockingFrontEnd
 
     def __enter__(self) -> Any:
-        bridge = self._bridge
+        front_end = self._front_end
         block = ThreadBlock(
-            block_starter(self._handle, bridge._portal), lambda value: to_application(value, bridge)
+            block_starter(self._handle, front_end._portal),
+            lambda value: to_application(value, front_end),
         )
         value = block.__enter__()
         self.__dict__["_block"] = block
@@ -450,13 +451,13 @@ class ThreadIteratorProxy(ThreadBlockProxy):
 
     def __next__(self) -> Any:
         try:
-            return self._bridge.run(self._handle.__anext__())  # type: ignore[attr-defined]
+            return self._front_end.run(self._handle.__anext__())  # type: ignore[attr-defined]
         except StopAsyncIteration:
             raise StopIteration from None
 
     def close(self) -> None:
         """Stop iterating and release the iterator's resources."""
-        self._bridge.run(self._handle.aclose())  # type: ignore[attr-defined]
+        self._front_end.run(self._handle.aclose())  # type: ignore[attr-defined]
 
     def __dir__(self) -> list[str]:
         return ["close" if name == "aclose" else name for name in super().__dir__()]

@@ -33,10 +33,10 @@ from microos.discovery._self_preservation import SelfPreservation
 from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 
-RECENT = 60.0
+RECENT_DEATH_WINDOW = 60.0
 """Seconds for which `_count_recent` keeps counting the instances of a dead node."""
 
-HISTORY_MAX = 3600.0
+HISTORY_RETENTION = 3600.0
 """Seconds for which `Discovery.history` retains a change."""
 
 STATES = ("alive", "suspect", "unreachable")
@@ -447,7 +447,7 @@ class Discovery(Handle):
         live = [member for member in members if member.state <= MemberState.SUSPECT]
         taken = {member.name for member in live} | {member.address for member in live}
         expiries = [
-            inf if member.state <= MemberState.SUSPECT else member.since + RECENT
+            inf if member.state <= MemberState.SUSPECT else member.since + RECENT_DEATH_WINDOW
             for member in members
             if member.state <= MemberState.SUSPECT
             or (
@@ -485,7 +485,7 @@ class Discovery(Handle):
             limit: The maximum number of changes to return. Defaults to 100.
             offset: The number of changes to skip. Defaults to 0.
         """
-        after = max(after, self._clock.wall() - HISTORY_MAX)
+        after = max(after, self._clock.wall() - HISTORY_RETENTION)
         changes = (
             change
             for change in reversed(self._history)

@@ -136,7 +136,7 @@ class HttpCaller(AdminCaller):
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's thread, and block until it has finished."""
-        result: T = self.node._for_threads._bridge.run(coroutine)
+        result: T = self.node._for_threads._front_end.run(coroutine)
         return result
 
 

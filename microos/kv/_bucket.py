@@ -306,7 +306,7 @@ class Bucket(Handle, Generic[T]):
         async def read_page(last: bytes) -> tuple[list[tuple[Any, bytes]], bytes, bool]:
             nonlocal page
             if not page.names:
-                page = await self._find(start, last, wait)
+                page = await self._scan_page(start, last, wait)
             # An external server returns all names at once, and their values may not fit in memory.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
@@ -596,7 +596,7 @@ class Bucket(Handle, Generic[T]):
                 NO_VERSION, expiry=ttl_ms, flags=0, value=self._encode_value(key, value)
             )
 
-        await self._change(data, apply_change, self._resolve_timeout(timeout), executor)
+        await self._read_modify_write(data, apply_change, self._resolve_timeout(timeout), executor)
         return results[-1]
 
     @in_caller
@@ -658,7 +658,7 @@ class Bucket(Handle, Generic[T]):
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
         try:
-            await self._change(
+            await self._read_modify_write(
                 _encode_key(key), with_ttl, self._resolve_timeout(timeout), run_inline
             )
         except _KeyAbsentError:
@@ -730,7 +730,7 @@ class Bucket(Handle, Generic[T]):
         """Write (key, encoded value) pairs, and return a version or an error for each, in order."""
         raise NotImplementedError
 
-    async def _change(
+    async def _read_modify_write(
         self,
         key: bytes,
         change: Callable[[bytes | None], bytes],
@@ -740,7 +740,7 @@ class Bucket(Handle, Generic[T]):
         """Atomically replace an entry with `change(entry)`."""
         raise NotImplementedError
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+    async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         """Return the next page of keys that start with `prefix` and sort after `after`."""
         raise NotImplementedError
 

@@ -199,7 +199,7 @@ class DurableStore:
             entries += response.entries[: len(rest)]
         return entries
 
-    async def find(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
+    async def scan(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
         """Return the next `limits.KV_BULK_KEYS` names, or all that remain."""
         return (await self._reads.ask(DurableScan(prefix, after), deadline)).names
 
@@ -342,7 +342,7 @@ class DurableStore:
                         break
                 return DurableReadResponse(entries)
             case DurableScan(prefix, after):
-                return DurableReadResponse(names=machine.find(prefix, after, limits.KV_BULK_KEYS))
+                return DurableReadResponse(names=machine.scan(prefix, after, limits.KV_BULK_KEYS))
             case EndUpdateTurn(name):
                 self._turns.end(name)
                 return DurableReadResponse()

@@ -83,7 +83,7 @@ class DurableBucket(Bucket[T]):
 
     async def _reject_keys_in_memory(self, deadline: float) -> None:
         def find(core: StoreCore, now: float) -> int:
-            return core.find(self._prefix, b"", deadline=deadline, now=now)
+            return core.scan(self._prefix, b"", deadline=deadline, now=now)
 
         if not self._kernel.ring.current()[0].number:
             return
@@ -143,7 +143,7 @@ class DurableBucket(Bucket[T]):
                 deadline = self._clock.now() + wait
         return results
 
-    async def _change(
+    async def _read_modify_write(
         self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
     ) -> None:
         with self._span("update"):
@@ -151,11 +151,11 @@ class DurableBucket(Bucket[T]):
             target = _DurableUpdateTarget(self._store, self._prefix + key)
             await self._driver.updates.update(target, target, change, time_left, run=run)
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+    async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         with self._span("scan"):
             deadline = await self._begin(wait, writes=False)
             last = self._prefix + after if after else b""
-            names = await self._store.find(self._prefix + prefix, last, deadline)
+            names = await self._store.scan(self._prefix + prefix, last, deadline)
         keys = [name.removeprefix(self._prefix) for name in names]
         return ScanPage(keys, len(keys) < limits.KV_BULK_KEYS)
 

@@ -39,8 +39,8 @@ from microos.ring.entry import (
 )
 from microos.ring.store import SEPARATOR, cost_of
 
-KEYS = 8
-NAMES = 9
+KEYS_MACHINE = 8
+NAMES_MACHINE = 9
 
 EXPIRED_MAX = 1024
 """The maximum number of expired keys that one command removes, so that a mass expiry doesn't block
@@ -106,7 +106,7 @@ class _DurableSnapshot(msgspec.Struct, frozen=True, array_like=True):
 class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
     """The keys of all durable buckets, as entries in the format of `ring/entry.py`."""
 
-    number = KEYS
+    number = KEYS_MACHINE
     name = "durable buckets"
 
     def __init__(self) -> None:
@@ -207,7 +207,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         entry = entry and to_wire(entry, self.clock)
         return None if entry is None or is_tombstone(entry) else entry
 
-    def find(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
+    def scan(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
         """Return up to `count` sorted names after `after` that start with `prefix`."""
         names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
@@ -216,7 +216,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         """Return the sorted names of the buckets that have keys."""
         found: list[bytes] = []
         after = b""
-        while len(found) < limits.KV_DURABLE_BUCKETS_MAX and (names := self.find(b"", after, 1)):
+        while len(found) < limits.KV_DURABLE_BUCKETS_MAX and (names := self.scan(b"", after, 1)):
             found.append(names[0].partition(SEPARATOR)[0])
             after = found[-1] + b"\1"
         return found
@@ -242,7 +242,7 @@ class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]):
     """The names of the durable buckets."""
 
-    number = NAMES
+    number = NAMES_MACHINE
     name = "names of durable buckets"
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos.ring.core import StoreCore
-from microos.ring.planner import REMOVALS, RingMemberView
+from microos.ring.planner import PAUSE_REASON, RingMemberView
 from microos.ring.quorum import sources_needed
 from microos.ring.ring import ReplicaOwner, Ring
 
@@ -30,7 +30,7 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     operator can repair, because that would keep every new process out of service.
     """
     ring, me, anti_entropy = core.ring, core.me, core.anti_entropy
-    if ring.paused == REMOVALS:
+    if ring.paused == PAUSE_REASON:
         down = sum(not core.is_up(member.owner) for member in ring.members)
         if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
             return ""  # The ring stays paused until the dead nodes return or are removed.

@@ -258,7 +258,7 @@ class Kv(Handle):
         while not page.is_last and len(found) < BUCKETS_MAX:
 
             def begin(core: StoreCore, now: float, after: bytes = after) -> int:
-                return core.find(b"", after, deadline=deadline, now=now)
+                return core.scan(b"", after, deadline=deadline, now=now)
 
             page = cast(ScanPage, await self._driver.run("find buckets", begin, deadline))
             names = sorted({name.partition(SEPARATOR)[0] for name in page.names})

@@ -24,7 +24,7 @@ from microos.raft.machine import TypedMachine
 from microos.ring.diagnostics import ReplicasLost
 from microos.ring.ring import SLOTS, ReplicaOwner
 
-NUMBER = 10
+MACHINE_NUMBER = 10
 
 HOLDERS_MAX = 4 * limits.RING_MEMBERS_MAX
 
@@ -33,7 +33,7 @@ EMPTY_AFTER = 10.0
 a steady stream of commands.
 """
 
-TIMEOUT = 5.0
+COMMIT_TIMEOUT = 5.0
 """Seconds to wait for a commit."""
 
 STOP_TIMEOUT = 0.5
@@ -79,7 +79,7 @@ Command = DataLoss | UpdateDataHolders
 class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
     """Tracks which owners hold application data, and the most recent loss of such data."""
 
-    number = NUMBER
+    number = MACHINE_NUMBER
     name = "losses of in-memory data"
 
     def __init__(self) -> None:
@@ -180,4 +180,4 @@ class DataLossReporter:
 
     async def _submit(self, command: Command) -> None:
         with suppress(MicroosError):  # The next round retries if the state still differs.
-            await self._kernel.log.execute(DataLossMachine, command, timeout=TIMEOUT)
+            await self._kernel.log.execute(DataLossMachine, command, timeout=COMMIT_TIMEOUT)

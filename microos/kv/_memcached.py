@@ -17,7 +17,7 @@ from microos.ring.entry import to_tombstone
 KEY_MAX = 250
 """memcached's maximum key length in bytes. Longer keys are replaced with a hash."""
 
-RELATIVE_MAX = 30 * 24 * 3600
+RELATIVE_TTL_MAX = 30 * 24 * 3600
 """memcached interprets an expiration time above this many seconds as a Unix time."""
 
 
@@ -72,7 +72,7 @@ class _MemcachedBackend(BucketBackend):
     def delete(self, key: bytes) -> None:
         self._client.delete(_name(key))
 
-    def find(self, prefix: bytes) -> Iterable[bytes]:
+    def scan(self, prefix: bytes) -> Iterable[bytes]:
         raise RejectedError(
             "memcached cannot list its keys; maintain an index under a separate key"
         )
@@ -87,7 +87,7 @@ def _name(key: bytes) -> str:
 def _expiration_time(ttl_ms: int) -> int:
     """Convert a TTL to memcached's expiration time: seconds from now, or a Unix time if long."""
     seconds = ceil(ttl_ms / 1000.0)
-    return seconds if seconds <= RELATIVE_MAX else int(time.time()) + seconds
+    return seconds if seconds <= RELATIVE_TTL_MAX else int(time.time()) + seconds
 
 
 class MemcachedBuckets(ServerBuckets):

@@ -38,7 +38,7 @@ class _MemoryBucketBackend(BucketBackend):
         with self._lock:
             self._entries.pop(key, None)
 
-    def find(self, prefix: bytes) -> Iterable[bytes]:
+    def scan(self, prefix: bytes) -> Iterable[bytes]:
         with self._lock:
             return [key for key in self._entries if key.startswith(prefix)]
 

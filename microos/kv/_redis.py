@@ -55,7 +55,7 @@ class _RedisBucketBackend(BucketBackend):
     def delete(self, key: bytes) -> None:
         self._client.delete(key)
 
-    def find(self, prefix: bytes) -> Iterable[bytes]:
+    def scan(self, prefix: bytes) -> Iterable[bytes]:
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", prefix) + b"*"
         found: Iterable[bytes] = self._client.scan_iter(match=pattern, count=1000)
         return found

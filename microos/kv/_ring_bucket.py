@@ -195,7 +195,7 @@ class RingBucket(Bucket[T]):
 
         return begin
 
-    async def _change(
+    async def _read_modify_write(
         self,
         key: bytes,
         change: Callable[[bytes | None], bytes],
@@ -208,13 +208,13 @@ class RingBucket(Bucket[T]):
         target = RingUpdateTarget(run_operation, slot, name, self._flags)
         await self._driver.updates.update(name, target, change, wait, run=run)
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+    async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")
         first, last = self._prefix + prefix, self._prefix + after if after else b""
         deadline = self._driver.deadline_after(wait)
 
         def begin(core: StoreCore, now: float) -> int:
-            return core.find(first, last, deadline=deadline, now=now)
+            return core.scan(first, last, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
         assert isinstance(page, ScanPage)

@@ -26,7 +26,7 @@ import trio
 from microos._base.handle import Executor, Handle, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONFLICT_BACKOFF
-from microos._portal.proxy import Bridge, Proxy, make_proxy
+from microos._portal.proxy import FrontEnd, Proxy, make_proxy
 from microos._portal.threads import ThreadIteratorProxy
 from microos.errors import (
     ConflictError,
@@ -81,7 +81,7 @@ class BucketBackend(Protocol):
 
     def delete(self, key: bytes) -> None: ...
 
-    def find(self, prefix: bytes) -> Iterable[bytes]:
+    def scan(self, prefix: bytes) -> Iterable[bytes]:
         """Return all keys that start with `prefix`, in any order and possibly with duplicates."""
 
 
@@ -198,7 +198,7 @@ class ServerBucket(Bucket[T]):
             return [error] * len(values)
         return [version_to_int(version) for version in versions]
 
-    async def _change(
+    async def _read_modify_write(
         self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
     ) -> None:
         until, conflicts = time.monotonic() + wait, 0
@@ -226,8 +226,8 @@ class ServerBucket(Bucket[T]):
             await self._sleep(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
             conflicts += 1
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
-        names = await self._run(lambda: {*self._server.find(self._prefix + prefix)})
+    async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+        names = await self._run(lambda: {*self._server.scan(self._prefix + prefix)})
         keys = sorted(name[len(self._prefix) :] for name in names)
         return ScanPage([key for key in keys if key > after], True)
 
@@ -267,7 +267,7 @@ class _BlockingIterator(ThreadIteratorProxy):
     """An iterator of a blocking bucket, whose `with` block needs no node."""
 
     def __enter__(self) -> Any:
-        self._bridge.run(self._handle.__aenter__())  # type: ignore[attr-defined]
+        self._front_end.run(self._handle.__aenter__())  # type: ignore[attr-defined]
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -296,7 +296,7 @@ class _InlineFrontEnd:
 
     def wrap(self, handle: Handle) -> Proxy:
         kind = _BlockingIterator if hasattr(handle, "__anext__") else Proxy
-        return make_proxy(kind, handle, cast(Bridge, self))
+        return make_proxy(kind, handle, cast(FrontEnd, self))
 
 
 class ServerBuckets:

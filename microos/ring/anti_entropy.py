@@ -57,10 +57,10 @@ PAGES_IN_FLIGHT = 16
 """Transfers are pipelined up to this many full pages. Small slots then don't each cost a round trip
 in sequence, while large ones neither flood a slow link nor monopolize the event loop."""
 
-FULL_RETRY = 2.0
+OUT_OF_MEMORY_RETRY_DELAY = 2.0
 """Seconds before a node that ran out of memory tries to fill its replicas again."""
 
-FILL_RETRY = 0.1
+FILL_RETRY_DELAY = 0.1
 """Seconds before retrying the sources that couldn't be counted."""
 
 EXTRA_SOURCES_WAIT = 2.0
@@ -316,7 +316,7 @@ class AntiEntropy:
     def _compare_with_sources(self, now: float) -> None:
         """Compare each filling replica with the sources that it hasn't merged yet."""
         digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
-        is_backing_off = now < self._full_at + FULL_RETRY
+        is_backing_off = now < self._full_at + OUT_OF_MEMORY_RETRY_DELAY
         for slot, fill in self._fills.items():
             if slot in self._busy_slots or (is_backing_off and slot in self._out_of_memory_slots):
                 continue
@@ -328,7 +328,7 @@ class AntiEntropy:
         for owner, digests in digests_by_owner.items():
             self._compare(owner, digests)
         if self._fills:
-            self._fill_at = min(self._fill_at, now + FILL_RETRY)
+            self._fill_at = min(self._fill_at, now + FILL_RETRY_DELAY)
             for slot in list(self._fills):
                 self._check_fill(slot, now)
 
@@ -355,7 +355,7 @@ class AntiEntropy:
             self._pull(slot, owner)
         self._begin_transfers()
         if self._fills:
-            self._fill_at = min(self._fill_at, now + FILL_RETRY)
+            self._fill_at = min(self._fill_at, now + FILL_RETRY_DELAY)
 
     def count_source(
         self, slot: int, owner: ReplicaOwner, revision: int, synced: bool, now: float

@@ -304,7 +304,7 @@ class StoreCore:
         )
         return number
 
-    def find(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
+    def scan(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
         """Start a key scan and return its number. The result is a `ScanPage`."""
         number = self._take_number(now)
         self.start(ScanOperation(self, number, 0, prefix, deadline, after=after))
@@ -454,7 +454,7 @@ class StoreCore:
         self._operations[number] = operation
         if len(queue) == 1:
             operation.begin(self.now)
-        self._arm(operation)
+        self._update_timer(operation)
 
     def _begin_next(self, number: int) -> None:
         key = self._queued.pop(number, None)
@@ -474,7 +474,7 @@ class StoreCore:
         while self._ready_keys:
             first = self._queues[self._ready_keys[0]][0]
             first.begin(self.now)
-            self._arm(first)
+            self._update_timer(first)
             self._ready_keys.popleft()
 
     # Serving other nodes.
@@ -627,7 +627,7 @@ class StoreCore:
             operation = self._operations.get(number)
             if operation is not None:
                 operation.wake(now)
-                self._arm(operation)
+                self._update_timer(operation)
         self.reads.wake(now)
         self.writes.wake(now)
         self._watchers.wake(now)
@@ -702,7 +702,7 @@ class StoreCore:
                 target.on_response(owner, response, now)
             else:
                 target.on_no_response(owner, sent, now)
-            self._arm(target)
+            self._update_timer(target)
 
     # Ring changes.
 
@@ -716,7 +716,7 @@ class StoreCore:
         for operation in list(self._operations.values()):
             if operation.awaited_revision and self.ring.revision >= operation.awaited_revision:
                 operation.begin(now)
-                self._arm(operation)
+                self._update_timer(operation)
 
     # The context interface used by operations, the fast path and anti-entropy.
 
@@ -724,7 +724,7 @@ class StoreCore:
         if operation.number not in self._operations:
             self._operations[operation.number] = operation
             operation.begin(self.now)
-            self._arm(operation)
+            self._update_timer(operation)
 
     def is_up(self, owner: ReplicaOwner) -> bool:
         return owner == self.me or self._up.get(owner.node_id) == owner.boot
@@ -861,7 +861,7 @@ class StoreCore:
         if armed_at is not None:
             self._timers.remove(number, armed_at)
 
-    def _arm(self, operation: RingOperation) -> None:
+    def _update_timer(self, operation: RingOperation) -> None:
         """Bring an operation's timer in line with its `wake_at`."""
         number = operation.number
         if self._operations.get(number) is not operation:

@@ -212,13 +212,13 @@ class GetOperation(RingOperation, eq=False):
             # Only a Paxos round can tell whether the value has been deleted since it was read.
             self.context.finish(self, UNDECIDED)
         elif response.code & ReplicaCode.FULL:
-            self._no_room_at(owner, now)
+            self._on_owner_full(owner, now)
         else:
             self.votes.add(owner)
             if self.votes.done:
                 self.context.finish(self, entry)
 
-    def _no_room_at(self, owner: ReplicaOwner, now: float) -> None:
+    def _on_owner_full(self, owner: ReplicaOwner, now: float) -> None:
         """Continue without a full owner, or reread from the full owners if they form a quorum.
 
         A write that only a minority had room for must not make the previous value unreadable.

@@ -74,7 +74,7 @@ SCORE_MAX = 4
 PROBATION = Backoff(30.0, 16 * 60.0)
 """How long a replacement process must stay up after a crash before it may own keys."""
 
-REMOVALS = "removals"
+PAUSE_REASON = "removals"
 """The pause reason that the planner uses. It never lifts a pause with a different reason."""
 
 
@@ -267,7 +267,7 @@ class RingPlanner:
         due = self._due(dead, now)
         if due and len(dead) + len(self._removed) > limit:
             self._diagnostics.append(RingRemovalsHeld(tuple(dead), limit))
-            return PauseRing(REMOVALS)
+            return PauseRing(PAUSE_REASON)
         members = self._members(due, now) or self._members(due, inf)
         plan = (members, self._departed(members))
         if plan == (state.members, ()) or not plan[0]:
@@ -290,7 +290,7 @@ class RingPlanner:
 
     def _may_resume(self, dead: int, limit: int, now: float) -> bool:
         """Return whether the planner may lift a pause that it imposed."""
-        if self._state.paused != REMOVALS or dead > limit:
+        if self._state.paused != PAUSE_REASON or dead > limit:
             return False
         # A previous leader may have been removing members right up to the pause.
         resume_at = self._paused_at + REMOVAL_WINDOW

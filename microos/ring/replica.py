@@ -174,13 +174,13 @@ class Replica:
             case ListSlotRequest():
                 return self._list(request, now)
             case ScanKeysRequest():
-                return self._find(request, now)
+                return self._scan(request, now)
             case FetchKeysRequest():
                 return self._fetch(request, now)
             case StoreTombstonesRequest():
-                return self._keep(request, now)
+                return self._store_tombstones(request, now)
             case PurgeTombstonesRequest():
-                code = self.code_to_purge(request.slot, request.revision)
+                code = self.purge_status(request.slot, request.revision)
                 if code == ReplicaCode.OK:
                     self.store.purge(request.slot, request.names)
                 return self._respond(code, now)
@@ -204,7 +204,7 @@ class Replica:
             return ReplicaCode.NEWER_SLOT
         return ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
 
-    def code_to_purge(self, slot: int, revision: int) -> int:
+    def purge_status(self, slot: int, revision: int) -> int:
         """Return `ReplicaCode.OK` if the slot's tombstones may be purged, or else the reason.
 
         Tombstones must be kept while a replica is being moved or filled, because a new owner learns
@@ -247,13 +247,13 @@ class Replica:
             entries.append(None if entry is None else to_wire(entry, now_ms))
         return MultiReadResponse(ReplicaCode.OK, ring.revision, stamp, heads, tuple(entries))
 
-    def _find(self, request: ScanKeysRequest, now: float) -> ScanKeysResponse:
+    def _scan(self, request: ScanKeysRequest, now: float) -> ScanKeysResponse:
         ring, stamp = self.ring, self.stamps.peek(now)
         if ring.revision > request.revision:
             return ScanKeysResponse(ReplicaCode.NEWER_SLOT, ring.revision, stamp, (), b"")
         code = ReplicaCode.BEHIND if request.revision > ring.revision else ReplicaCode.OK
         unsynced = [slot for slot in ring.holdings.get(self.me, ()) if slot not in self.synced]
-        names = self.store.find(request.prefix, request.after, limits.KV_PAGE_NAMES)
+        names = self.store.scan(request.prefix, request.after, limits.KV_PAGE_NAMES)
         partial = slot_set(unsynced) if unsynced else b""
         return ScanKeysResponse(code, ring.revision, stamp, tuple(names), partial)
 
@@ -422,9 +422,9 @@ class Replica:
             found.append((name, to_wire(entry, now_ms)))
         return FetchKeysResponse(0, self.ring.revision, self.stamps.peek(now), tuple(found))
 
-    def _keep(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
+    def _store_tombstones(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
         """Store tombstones, which every owner must have before they can be purged."""
-        code = self.code_to_purge(request.slot, request.revision)
+        code = self.purge_status(request.slot, request.revision)
         for name, entry in request.entries:
             rejection = self.write_entry(request.slot, name, entry, now, honors_promise=True)
             if rejection is not None and rejection[0] != ReplicaCode.NEWER_VERSION:

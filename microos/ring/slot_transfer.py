@@ -382,7 +382,7 @@ class TombstonePurge:
     def _purge(self) -> None:
         replica = self._anti_entropy.replica
         self._is_purging = True
-        if replica.code_to_purge(self._slot, self._revision) == ReplicaCode.OK:
+        if replica.purge_status(self._slot, self._revision) == ReplicaCode.OK:
             for owner in self._others:
                 self._send_to(PurgeTombstonesRequest, owner, self._old)
             replica.store.purge(self._slot, self._old)

@@ -136,7 +136,7 @@ class EntryStore:
             self._evictable.move_to_end(name)
         return entry
 
-    def find(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
+    def scan(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
         """Return up to `count` sorted live names that start with `prefix` and follow `after`.
 
         This covers all slots and takes O(log n + count) time.

@@ -28,7 +28,7 @@ LIMIT_FACTOR_BITS = 3
 nodes with a correct wall clock agree on it.
 """
 
-STEP = 1 << 36
+LIMIT_STEP = 1 << 36
 """An extra increase of the limit (about 17 minutes), applied at most once per second when it is
 still too low, so that nodes with different wall clocks converge quickly.
 """
@@ -85,7 +85,7 @@ class VersionClock:
         )
         if stamp > self._limit and now >= self._next_step:
             self._next_step = now + STEP_INTERVAL
-            self._limit += STEP
+            self._limit += LIMIT_STEP
 
     def _physical(self, now: float) -> int:
         return max(0, int((now + self._offset) * 1000.0)) << COUNTER_BITS

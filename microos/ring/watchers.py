@@ -71,7 +71,7 @@ class ChangeStreamTable:
             self._count += name not in stream.slots
             stream.slots[name] = slot
             self._by_name.setdefault(name, {})[stream] = None
-            self._mark(stream, name)
+            self._mark_changed(stream, name)
         return ReplicaCode.OK
 
     def poll(self, node_id: NodeId, number: int, handle: int, now: float) -> bool:
@@ -89,7 +89,7 @@ class ChangeStreamTable:
         """Record that the entries of these names have changed."""
         for name in names:
             for stream in self._by_name.get(name, ()):
-                self._mark(stream, name)
+                self._mark_changed(stream, name)
 
     def take(self, now: float) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
         """Complete the ready polls, yielding each one's handle and changed (slot, name) pairs."""
@@ -116,7 +116,7 @@ class ChangeStreamTable:
         """When `wake` is next due."""
         return self._timers.deadline
 
-    def _mark(self, stream: KeyChangeStream, name: bytes) -> None:
+    def _mark_changed(self, stream: KeyChangeStream, name: bytes) -> None:
         stream.changed[name] = None
         if stream.poll is not None:
             self.ready[stream] = None

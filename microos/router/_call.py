@@ -225,7 +225,7 @@ class CallDispatcher:
                     key=call.key,
                     only=call._only,
                     tried=retry_state.nodes,
-                    drained=retry_state.drained,
+                    declined=retry_state.declined,
                 )
             except MicroosError as error:
                 if retry_state.last is not None:

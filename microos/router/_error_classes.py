@@ -25,7 +25,7 @@ from microos.errors import MicroosError, _causes
 from microos.rpc.failure import CAPTURED, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
-LOCAL = ("_load", "_origin", CAPTURED, RECEIVED)
+LOCAL_ATTRIBUTES = ("_load", "_origin", CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
 DECLARED, UNDECLARED = b"d", b"u"
@@ -152,7 +152,11 @@ def _names(kind: type) -> list[str]:
 
 
 def _is_field(name: str) -> bool:
-    return not (name in LOCAL or name.startswith("__") or callable(getattr(Exception, name, None)))
+    return not (
+        name in LOCAL_ATTRIBUTES
+        or name.startswith("__")
+        or callable(getattr(Exception, name, None))
+    )
 
 
 def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:

@@ -53,9 +53,9 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
     view, circuits = endpoint.view, endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     entries = []
-    for candidate in view.pool.candidates:
+    for candidate in view.balancer.candidates:
         instance = view.instances[candidate.node_id]
-        score = view.pool.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
+        score = view.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
         demotions = _demotion_reasons(endpoint, candidate, instance, now)
         # Sort by the most serious demotion, then by load.
         order = next((n for n, text in enumerate(demotions) if text), len(demotions))
@@ -80,7 +80,7 @@ def _demotion_reasons(
     circuit = endpoint.circuits.of(candidate.node_id) if endpoint.circuits is not None else None
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
     wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
-    avoided_for = candidate.suspect_until - now if view.pool.is_suspect(candidate, now) else 0.0
+    avoided_for = candidate.suspect_until - now if view.balancer.is_suspect(candidate, now) else 0.0
     split = view.matching_split({})
     rule = "" if split is None else split.rule(instance)
     share = 1.0 if split is None else split.share(rule)

@@ -95,7 +95,7 @@ class HedgedRequest:
             tried[attempt.node_id] = False
         try:
             candidate = endpoint.choose(
-                now, key=call.key, only=call._only, tried=tried, drained=retry_state.drained
+                now, key=call.key, only=call._only, tried=tried, declined=retry_state.declined
             )
         except MicroosError:
             return  # All circuits are open.
@@ -142,7 +142,7 @@ class HedgedRequest:
         others = self._is_request_in_flight or self._in_flight
         if not others or not isinstance(outcome, MicroosError):
             return False
-        if not (never_started(outcome) or retry_state.may_repeat(outcome)):
+        if not (never_started(outcome) or retry_state.is_retryable(outcome)):
             return False
         retry_state.failed(attempt.node_id, outcome)
         return True

@@ -41,13 +41,13 @@ from microos._base.types import NodeId, RandomSource
 from microos.rpc.messages import LoadReport
 
 CANDIDATES_MAX = 32
-RECENT = 16
-EXPLORED = 2
+SHORTLIST_RECENT = 16
+SHORTLIST_RANDOM = 2
 """Above `CANDIDATES_MAX`, score only this many recently reported and random candidates."""
 
-SUBSET_ABOVE = 256
-SUBSET = 64
-"""Above `SUBSET_ABOVE` instances, each caller uses a subset of this size."""
+SUBSET_THRESHOLD = 256
+SUBSET_SIZE = 64
+"""Above `SUBSET_THRESHOLD` instances, each caller uses a subset of this size."""
 
 QUEUE_AGE = 1.0
 """The time constant, in seconds, with which a reported queue length loses its weight."""
@@ -177,8 +177,8 @@ class LoadBalancer:
         Args:
             instances: A unique node ID for each instance, and whether other nodes suspect it.
         """
-        if len(instances) > SUBSET_ABOVE:
-            instances = sorted(instances, key=self._subset_rank)[:SUBSET]
+        if len(instances) > SUBSET_THRESHOLD:
+            instances = sorted(instances, key=self._subset_rank)[:SUBSET_SIZE]
         for node, is_gossip_suspect in instances:
             candidate = self._by_node.get(node)
             if candidate is None:
@@ -206,12 +206,12 @@ class LoadBalancer:
 
     # Call events.
 
-    def sent(self, candidate: Candidate, pace: EndpointLatency, now: float) -> int:
+    def sent(self, candidate: Candidate, averages: EndpointLatency, now: float) -> int:
         """Record that a call was sent, and return the number to pass to `ended`."""
         self._number += 1
         if not candidate.in_flight:
             candidate.oldest_at = now
-        candidate.calls[self._number] = (now, pace)
+        candidate.calls[self._number] = (now, averages)
         candidate.in_flight += 1
         return self._number
 
@@ -223,7 +223,7 @@ class LoadBalancer:
         candidate.oldest_at = next(iter(calls.values()))[0] if calls else math.inf
 
     def record_response(
-        self, candidate: Candidate, pace: EndpointLatency, load: LoadReport | None, now: float
+        self, candidate: Candidate, averages: EndpointLatency, load: LoadReport | None, now: float
     ) -> None:
         """Record a successful response, clearing any suspicion and updating load and slowness."""
         candidate.suspicions = 0
@@ -234,11 +234,11 @@ class LoadBalancer:
             load = _clamp_load(load)
         self.record_load(candidate, load, now)
         service = load.service_us / 1e6
-        pace.service_time += (
-            SMOOTHING_MEAN * (service - pace.service_time) if pace.service_time else service
+        averages.service_time += (
+            SMOOTHING_MEAN * (service - averages.service_time) if averages.service_time else service
         )
         slowness = candidate.current_slowness(now)
-        candidate.slowness = slowness + SMOOTHING * (service / pace.service_time - slowness)
+        candidate.slowness = slowness + SMOOTHING * (service / averages.service_time - slowness)
         candidate.slowness_at = now
         self._has_service_times = True
 
@@ -291,10 +291,10 @@ class LoadBalancer:
 
     def _suspect_if_late(self, candidate: Candidate, now: float) -> None:
         """Suspect an instance whose oldest call is much slower than its queue explains."""
-        since, pace = next(iter(candidate.calls.values()))
+        since, averages = next(iter(candidate.calls.values()))
         expected = (
             candidate.current_slowness(now)
-            * pace.service_time
+            * averages.service_time
             * (1.0 + candidate.queue / candidate.cap)
         )
         if now - since > LATE_MIN + LATE_FACTOR * expected:
@@ -364,8 +364,8 @@ class LoadBalancer:
         if candidates is not self.candidates:
             among = {candidate.node_id: None for candidate in candidates}
             recent = (c for c in recent if c.node_id in among)
-        explored = (self._random.choice(candidates) for _ in range(EXPLORED))
-        return [*islice(recent, RECENT), *explored]
+        explored = (self._random.choice(candidates) for _ in range(SHORTLIST_RANDOM))
+        return [*islice(recent, SHORTLIST_RECENT), *explored]
 
     def round_robin(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]

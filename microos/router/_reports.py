@@ -23,12 +23,12 @@ from microos.router._pick import Candidate
 REPORTERS_MIN = 2
 """How many nodes must report an instance before others avoid it."""
 
-REPORT_MAX = 50.0
+REPORT_TTL = 50.0
 """Seconds after the last failure at which a report expires. This exceeds the longest suspicion, so
 a caller that keeps seeing failures doesn't have to repeat its report.
 """
 
-INTERVAL = 10.0
+ANNOUNCE_INTERVAL = 10.0
 """Seconds between announcements."""
 
 DELAY_PER_NODE = 0.02
@@ -86,7 +86,7 @@ class FailureReports:
         if hash in self._others and hash not in self._announced:
             return
         now = self._clock.now()
-        self._own[hash] = candidate, now + REPORT_MAX
+        self._own[hash] = candidate, now + REPORT_TTL
         if not self._is_scheduled:
             self._schedule(now + self._delay * self._random.random())
 
@@ -108,7 +108,7 @@ class FailureReports:
         self._announced = dict.fromkeys(self._own)
         self._kernel.members.health.set_failing(sorted(self._own))
         if self._own:
-            self._schedule(now + INTERVAL)
+            self._schedule(now + ANNOUNCE_INTERVAL)
 
 
 def _hash(service: str, node: str) -> int:

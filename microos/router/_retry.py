@@ -59,7 +59,7 @@ class RetryState:
         """Maps each node tried so far to whether it responded, even with an error. Untried nodes
         are preferred, followed by those that responded.
         """
-        self.drained: dict[str, None] = {}
+        self.declined: dict[str, None] = {}
         """Nodes that declined the call and won't be tried again."""
         self.last: MicroosError | None = None
         self.retries = 0
@@ -75,7 +75,7 @@ class RetryState:
         elif isinstance(error, RemoteError):
             self._handler_failure = error
         if has_declined(error):
-            self.drained[node] = None
+            self.declined[node] = None
 
     @property
     def has_spare_attempt(self) -> bool:
@@ -100,7 +100,7 @@ class RetryState:
         """
         error = self.last
         assert error is not None
-        if now >= self._deadline or not self.may_repeat(error):
+        if now >= self._deadline or not self.is_retryable(error):
             return None
         if has_declined(error):
             return 0.0
@@ -116,7 +116,7 @@ class RetryState:
         self.retries += 1
         return wait
 
-    def may_repeat(self, error: MicroosError) -> bool:
+    def is_retryable(self, error: MicroosError) -> bool:
         """Return whether retrying after this error is both safe and useful."""
         if any(cause.facts.get("retried") for cause in _causes(error)):
             return False
@@ -152,7 +152,7 @@ class RetryState:
     def check(self) -> None:
         """Assert all invariants."""
         assert self.retries < self._retry.attempts
-        assert all(node in self.nodes for node in self.drained)
+        assert all(node in self.nodes for node in self.declined)
         assert self._uncertain is None or self.last is not None
 
 

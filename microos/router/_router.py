@@ -201,7 +201,7 @@ class Router(Handle):
             endpoint.retries += 1
         tried = {choice.instance.node: False for choice in earlier}
         only = endpoint.view.select(None, key, {}, self._random)
-        best = endpoint.choose(now, key=key, only=only, tried=tried, drained={})
+        best = endpoint.choose(now, key=key, only=only, tried=tried, declined={})
         assert best is not None  # It can only be None if instances have declined.
         return Choice(endpoint, best, self._clock, earlier)
 
@@ -308,7 +308,7 @@ class Router(Handle):
             view.reason = self._kernel.readiness.reason
             view.was_known = service in self._known
             view.services = self._known
-            view.pool.on_failing = partial(self._reports.add, service)
+            view.balancer.on_failing = partial(self._reports.add, service)
             view.splits = self._splits_for(service)
             self._update(view)
         observe = partial(self._kernel.telemetry.note, "router")
@@ -358,5 +358,5 @@ def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
                 if endpoint.circuits is not None and candidate.node_id in endpoint.circuits.states()
             },
         )
-        for candidate in sorted(view.pool.candidates, key=lambda candidate: candidate.node_id)
+        for candidate in sorted(view.balancer.candidates, key=lambda candidate: candidate.node_id)
     ]

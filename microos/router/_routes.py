@@ -38,10 +38,10 @@ from microos.router._split import SplitOutcomes
 
 DOCUMENT, NAMESPACE = "routes", "microos"
 
-OUTCOMES = "microos.outcomes"
+OUTCOMES_ENDPOINT = "microos.outcomes"
 """The internal endpoint on which every node serves `Router._outcomes()`."""
 
-INTERVAL = 1.0
+ANALYSIS_INTERVAL = 1.0
 """Seconds between canary analyses."""
 
 RESPONSE_TIMEOUT = 0.5
@@ -90,7 +90,7 @@ class Routes(Handle):
         self._router = router
         self._config = config
         self._value = config.value(DOCUMENT, Splits, namespace=NAMESPACE)
-        kernel.calls.serve(OUTCOMES, self._serve_outcomes)
+        kernel.calls.serve(OUTCOMES_ENDPOINT, self._serve_outcomes)
         kernel.tasks.on_start(self._run)
 
     def all(self) -> Splits:
@@ -151,14 +151,14 @@ class Routes(Handle):
         """Keep the router's splits up to date, and roll back failing canaries."""
         async with self._config.watch(DOCUMENT, namespace=NAMESPACE) as states:
             while True:
-                wait = INTERVAL if self.all() else inf
+                wait = ANALYSIS_INTERVAL if self.all() else inf
                 with self._clock.timeout_at(self._clock.now() + wait):
                     self._router._split(_parse_splits((await anext(states)).value))
                     continue
-                if self._is_canary_judge():
+                if self._runs_canary_analysis():
                     await self._compare()
 
-    def _is_canary_judge(self) -> bool:
+    def _runs_canary_analysis(self) -> bool:
         """Return whether this node is responsible for canary analysis."""
         members = self._kernel.members.all()
         alive = [m.node_id for m in members if m.state is MemberState.ALIVE and not m.is_client]
@@ -170,7 +170,11 @@ class Routes(Handle):
     async def _compare(self) -> None:
         """Collect call outcomes from all nodes, and roll back the versions that are failing."""
         responses, _ = await call_all(
-            self._kernel, OUTCOMES, b"", dict[str, dict[str, SplitOutcomes]], RESPONSE_TIMEOUT
+            self._kernel,
+            OUTCOMES_ENDPOINT,
+            b"",
+            dict[str, dict[str, SplitOutcomes]],
+            RESPONSE_TIMEOUT,
         )
         for service, shares in self.all().items():
             seen = [response.get(service, {}) for response in responses.values()]
@@ -195,7 +199,7 @@ class Routes(Handle):
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:
-            splits = await self._value.update(change, timeout=INTERVAL)
+            splits = await self._value.update(change, timeout=ANALYSIS_INTERVAL)
         except MicroosError:
             return  # The next analysis will try again.
         if splits.get(service) == reduced:

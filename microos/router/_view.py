@@ -53,7 +53,7 @@ WARNING_SHARE = 0.5
 NAMES_MAX = 8
 """The maximum number of names listed in an error message."""
 
-COMPARED_MAX = 256
+SUGGESTION_CANDIDATES_MAX = 256
 """The maximum number of names searched for a suggestion, because `difflib` is slow."""
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
@@ -88,7 +88,7 @@ class ServiceView:
 
     def __init__(self, service: str, caller: str, random: RandomSource) -> None:
         self.service = service
-        self.pool = LoadBalancer(caller, random)
+        self.balancer = LoadBalancer(caller, random)
         self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
         """The service's instances, keyed by node ID."""
@@ -131,7 +131,7 @@ class ServiceView:
         self.near = (
             _locality_preference(instances, failing, zone, callers_in_zone) if zone else None
         )
-        self.pool.callers = callers
+        self.balancer.callers = callers
         before = self.instances
         returned = [
             i.node
@@ -141,11 +141,11 @@ class ServiceView:
         self.instances = {instance.node: instance for instance in instances}
         self.unhealthy = {i.node: i.health for i in instances if i.health != "passing"}
         self.was_known = self.was_known or bool(instances)
-        removed = self.pool.sync(
+        removed = self.balancer.sync(
             [(i.node, i.state != "alive" or i.node in failing) for i in instances]
         )
         # Failures from while an instance was unreachable say nothing about it now.
-        self.pool.reset_failures(returned)
+        self.balancer.reset_failures(returned)
         for endpoint in self.endpoints.values():
             endpoint.sync([*removed, *returned])
 
@@ -169,14 +169,14 @@ class ServiceView:
 
     def check(self) -> None:
         """Assert all invariants."""
-        self.pool.check()
+        self.balancer.check()
         self.budget.check()
-        assert all(candidate.node_id in self.instances for candidate in self.pool.candidates)
+        assert all(candidate.node_id in self.instances for candidate in self.balancer.candidates)
         for endpoint in self.endpoints.values():
             if endpoint.circuits is not None:
                 endpoint.circuits.check()
                 assert all(node in self.instances for node in endpoint.circuits.states())
-            assert all(candidate in self.pool.candidates for candidate in endpoint.candidates)
+            assert all(candidate in self.balancer.candidates for candidate in endpoint.candidates)
 
 
 def _locality_preference(
@@ -204,7 +204,7 @@ def _locality_preference(
 
 def _suggestion(name: str, names: Collection[str]) -> str:
     """Return a "did you mean …?" hint for the closest match, or an empty string."""
-    if len(names) > COMPARED_MAX:
+    if len(names) > SUGGESTION_CANDIDATES_MAX:
         return ""
     from difflib import get_close_matches  # Rarely needed, so imported lazily.
 
@@ -225,7 +225,7 @@ class EndpointView:
     ) -> None:
         self.name = name
         self.view = view
-        self.pace = EndpointLatency()
+        self.averages = EndpointLatency()
         self.calls = self.successes = self.errors = self.retries = 0
         self.in_progress = 0
         """The number of logical calls in flight."""
@@ -256,14 +256,14 @@ class EndpointView:
         return EndpointCircuits(self.name, breaker, self._random, self._observe)
 
     def _new_pick(self) -> Pick:
-        pool = self.view.pool
+        balancer = self.view.balancer
         match self.policy.pick:
             case LeastLoad():
-                return pool.least_load
+                return balancer.least_load
             case RoundRobin():
-                return pool.round_robin
+                return balancer.round_robin
             case _:
-                return pool.at_random
+                return balancer.at_random
 
     # Instances that have the endpoint.
 
@@ -273,7 +273,7 @@ class EndpointView:
         Normally these are the instances that announce it. If none does, the endpoint may be
         internal, so we try every instance that hasn't already rejected it.
         """
-        service, instances = self.view.pool.candidates, self.view.instances
+        service, instances = self.view.balancer.candidates, self.view.instances
         eligible = [c for c in service if c.node_id not in self._unimplemented]
         announcing = [
             c for c in eligible if self._function in instances[c.node_id].endpoints
@@ -323,7 +323,7 @@ class EndpointView:
         Args:
             left: Seconds from when the request was sent until its deadline.
         """
-        mean_latency = self.pace.latency
+        mean_latency = self.averages.latency
         if not mean_latency:
             return left / 2
         return max(2 * mean_latency, min(HEDGE_MIN + HEDGE_FACTOR * mean_latency, left / 2))
@@ -335,7 +335,7 @@ class EndpointView:
         key: str | None = None,
         only: InstanceSelector | None = None,
         tried: Mapping[str, bool],
-        drained: Mapping[str, None],
+        declined: Mapping[str, None],
     ) -> Candidate | None:
         """Return the instance for the next attempt, or None if all have declined the call.
 
@@ -354,7 +354,7 @@ class EndpointView:
         if not candidates:
             raise self._no_instance_error()
         if only is not None:
-            candidates = self._selected_or_fallback(only, now, tried, drained)
+            candidates = self._selected_or_fallback(only, now, tried, declined)
             if not candidates:
                 raise self._no_match_error(only)
         circuits = self.circuits
@@ -366,7 +366,7 @@ class EndpointView:
                 raise self._circuit_open_error(circuits.retry_after(candidates, now))
             penalties = circuits.penalties(now)
         if tried:
-            usable = [c for c in usable if c.node_id not in drained]
+            usable = [c for c in usable if c.node_id not in declined]
             if not usable:
                 return None
         unhealthy = self.view.unhealthy
@@ -378,7 +378,7 @@ class EndpointView:
         if len(usable) == 1:
             return usable[0]
         if key is not None:
-            return self.view.pool.by_key(usable, now, key)
+            return self.view.balancer.by_key(usable, now, key)
         if self.view.near is not None:
             usable = self._nearest(usable, self.view.near, now)
         if unhealthy and self._random.random() >= WARNING_SHARE:
@@ -391,13 +391,13 @@ class EndpointView:
         only: InstanceSelector,
         now: float,
         tried: Mapping[str, bool],
-        drained: Mapping[str, None],
+        declined: Mapping[str, None],
     ) -> tuple[Candidate, ...]:
         """Return the candidates that match a selector, or its fallback if none is usable."""
         while only.fallback is not None:
             selected = self.selected(only)
             usable = selected if self.circuits is None else self.circuits.usable(selected, now)
-            avoided: Mapping[str, object] = drained if only.keeps_retries else tried
+            avoided: Mapping[str, object] = declined if only.keeps_retries else tried
             if any(self._is_healthy(c) and c.node_id not in avoided for c in usable):
                 return selected
             only = only.fallback
@@ -416,11 +416,11 @@ class EndpointView:
         Calls that spill over get the region's other zones instead. If every instance in the region
         is suspect, all candidates are returned.
         """
-        stays, pool = self._random.random() < near.share, self.view.pool
+        stays, balancer = self._random.random() < near.share, self.view.balancer
         regional = [
             c
             for c in candidates
-            if c.node_id in near.region and not (c.is_gossip_suspect or pool.is_suspect(c, now))
+            if c.node_id in near.region and not (c.is_gossip_suspect or balancer.is_suspect(c, now))
         ]
         return [c for c in regional if (c.node_id in near.zone) is stays] or regional or candidates
 
@@ -499,13 +499,13 @@ class RoutedAttempt:
     )
 
     def __init__(self, endpoint: EndpointView, candidate: Candidate, now: float) -> None:
-        self._pool = endpoint.view.pool
+        self._balancer = endpoint.view.balancer
         self._endpoint = endpoint
         self._candidate = candidate
         self.node_id = candidate.node_id
         self.instance = endpoint.view.instances[candidate.node_id]
         self.since = now
-        self._number = self._pool.sent(candidate, endpoint.pace, now)
+        self._number = self._balancer.sent(candidate, endpoint.averages, now)
         circuits = endpoint.circuits
         self._permit: CircuitPermit | None = (
             None if circuits is None else circuits.begin(candidate.node_id, now)
@@ -524,9 +524,11 @@ class RoutedAttempt:
         self._is_settled = True
         if self._endpoint.view.splits:
             self._count_for_splits(now, failed=False)
-        pace, elapsed = self._endpoint.pace, now - self.since
-        pace.latency += SMOOTHING_MEAN * (elapsed - pace.latency) if pace.latency else elapsed
-        self._pool.record_response(self._candidate, pace, load, now)
+        averages, elapsed = self._endpoint.averages, now - self.since
+        averages.latency += (
+            SMOOTHING_MEAN * (elapsed - averages.latency) if averages.latency else elapsed
+        )
+        self._balancer.record_response(self._candidate, averages, load, now)
         if self._permit is not None:
             self._permit.succeeded(now)
             self._permit = None
@@ -539,14 +541,14 @@ class RoutedAttempt:
         self._count_for_splits(now, failed=not _is_rejection(error))
         load: LoadReport | None = getattr(error, "_load", None)
         if load is not None:
-            self._pool.record_load(self._candidate, load, now)
+            self._balancer.record_load(self._candidate, load, now)
         if lacks_endpoint(error):
             self._endpoint.mark_unimplemented(self.instance)
         elif isinstance(error, UnavailableError) and error.reason == "draining":
-            self._pool.mark_draining(self._candidate, now)
+            self._balancer.mark_draining(self._candidate, now)
         elif isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS:
             if error.reason == "shed":
-                self._pool.avoid(self._candidate, now + SHED_WAIT)
+                self._balancer.avoid(self._candidate, now + SHED_WAIT)
             if self._permit is not None:
                 self._permit.succeeded(now)
         elif isinstance(error, OverloadedError):
@@ -568,7 +570,7 @@ class RoutedAttempt:
     def _avoid_briefly(self, now: float) -> None:
         # The instance may be cut off from its dependency. Its circuit stays closed, because other
         # requests may work.
-        self._pool.failed(self._candidate, now, 1.0)
+        self._balancer.failed(self._candidate, now, 1.0)
         if self._permit is not None:
             self._permit.succeeded(now)
 
@@ -584,13 +586,13 @@ class RoutedAttempt:
         number, self._number = self._number, 0
         if not number:
             return
-        self._pool.ended(self._candidate, number)
+        self._balancer.ended(self._candidate, number)
         if self._permit is not None:
             self._permit.dropped()
 
     def _record_failure(self, weight: float, now: float, failure: str) -> None:
         self._endpoint.last_failure = failure
-        self._pool.failed(self._candidate, now, weight)
+        self._balancer.failed(self._candidate, now, weight)
         if self._permit is not None:
             self._permit.failed(now, weight)
 

@@ -57,7 +57,7 @@ from microos.errors import (
 )
 from microos.rpc.arrivals import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 from microos.rpc.effects import (
-    NOTHING,
+    NO_EFFECTS,
     CallArrived,
     CallCancelled,
     CallFailed,
@@ -496,7 +496,7 @@ class RpcConnection:
         """Return the effects that have accumulated since the last `take`."""
         frames, events = self._frames, self._events
         if not (frames or events):
-            return NOTHING
+            return NO_EFFECTS
         self._frames, self._events = [], []
         self._untaken.clear()
         return RpcEffects(frames, events)

@@ -65,4 +65,4 @@ class RpcEffects(msgspec.Struct, frozen=True):
     events: Sequence[Event]
 
 
-NOTHING = RpcEffects((), ())
+NO_EFFECTS = RpcEffects((), ())

@@ -28,8 +28,8 @@ from collections.abc import Callable
 from microos._base import limits
 from microos.rpc.messages import (
     DEPTH_SHIFT,
-    INTERNAL,
-    ITEMS,
+    INTERNAL_PREFIX,
+    ITEMS_PREFIX,
     LONG_POLL,
     STREAMS,
     CallFrame,
@@ -68,9 +68,9 @@ class CallLanes(dict[tuple[str, int, int], CallLane]):
     def select(self, endpoint: str, flags: int) -> CallLane:
         """Return the lane for a call. Both ends derive the same lane from the `CallFrame`."""
         slots = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
-        if not endpoint.startswith(INTERNAL):
+        if not endpoint.startswith(INTERNAL_PREFIX):
             return self["", min(flags >> DEPTH_SHIFT, limits.RPC_DEPTHS - 1), slots]
-        if endpoint.startswith(ITEMS):
+        if endpoint.startswith(ITEMS_PREFIX):
             slots = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
         return self[endpoint, 0, slots]
 

@@ -106,10 +106,10 @@ STREAMS = RETURNS_ITEMS | TAKES_ITEMS
 DEPTH_SHIFT = 8
 """The flag bits from here up hold the call's nesting depth (`lanes.py`)."""
 
-INTERNAL = "microos."
+INTERNAL_PREFIX = "microos."
 """The prefix of the endpoints that microos itself serves."""
 
-ITEMS = "microos.items"
+ITEMS_PREFIX = "microos.items"
 """The prefix of the endpoints from which a stream's reader requests more items."""
 
 

@@ -44,10 +44,10 @@ class nodes:
         ]
         self._blocks: list[Any] = []
 
-    def _next_block(self, bridge: Any, nodes: Sequence[Any]) -> Any:
+    def _next_block(self, front_end: Any, nodes: Sequence[Any]) -> Any:
         """Return the context manager for the next node, which joins the first one."""
         seeds = [nodes[0].address] if nodes else []
-        block = bridge.open(*self._services, seeds=seeds, settings=self._settings[len(nodes)])
+        block = front_end.open(*self._services, seeds=seeds, settings=self._settings[len(nodes)])
         self._blocks.append(block)
         return block
 

@@ -6,7 +6,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos.discovery._discovery import HISTORY_MAX
+from microos.discovery._discovery import HISTORY_RETENTION
 from microos.discovery._record import ServiceRecord
 from tests.discovery.fake import Members
 
@@ -38,7 +38,7 @@ def test_history_keeps_the_latest_changes_from_the_past_hour() -> None:
     assert found[1].after == discovery.instances("orders")[0]
     assert discovery.history("orders", limit=2, offset=1) == found[2:4]
     assert discovery.history(after=members.time - 0.5) == found[:2]
-    members.time += HISTORY_MAX
+    members.time += HISTORY_RETENTION
     assert discovery.history() == []
 
 

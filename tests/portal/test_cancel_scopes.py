@@ -92,7 +92,7 @@ def test_a_lost_lock_cancels_its_block_through_inner_scopes(scope: Any) -> None:
             with pytest.raises(microos.LeaseLostError):
                 async with node.sync.lock("ledger"), scope():
                     [lock] = node.sync._handle._locks.values()
-                    node._bridge.run_now(lock._on_revoked)
+                    node._front_end.run_now(lock._on_revoked)
                     await anyio.sleep_forever()
             await asyncio.sleep(0)  # No cancellation is left over.
 

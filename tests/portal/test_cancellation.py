@@ -87,7 +87,7 @@ def busy_queues(node: Any) -> dict[str, int]:
 
 def in_node(node: Any, function: Callable[[], Any]) -> Any:
     """Run a function in the node's thread from asyncio code."""
-    return node._bridge.run_now(function)
+    return node._front_end.run_now(function)
 
 
 async def stream(node: microos.Node) -> None:
@@ -135,7 +135,7 @@ def test_an_asyncio_task_cancelled_at_any_step_leaves_nothing_behind(name: str) 
         nonlocal cancelled, steps
         loop = asyncio.get_running_loop()
         async with aio.open(shop, settings=LOCAL) as node:
-            portal = node._bridge._portal  # type: ignore[attr-defined]
+            portal = node._front_end._portal  # type: ignore[attr-defined]
             await node.wait_ready()
             for _ in range(3):  # Open sessions first.
                 await operation(node)
@@ -211,28 +211,28 @@ def test_a_thread_interrupted_at_any_step_leaves_nothing_behind(name: str) -> No
     assert main == threading.get_ident()
 
     with blocking.open(threads_shop, settings=LOCAL) as node:
-        bridge: Any = node._bridge  # type: ignore[attr-defined]
+        front_end: Any = node._front_end  # type: ignore[attr-defined]
         node.wait_ready()
         for _ in range(3):
             operation(node)
-        tasks_before = bridge.run_now(tasks)
+        tasks_before = front_end.run_now(tasks)
         was_reached = True
         while was_reached:
             steps += 1
             instrument = Interrupt(steps, partial(signal.pthread_kill, main, signal.SIGINT))
             try:
-                bridge.run_now(partial(trio.lowlevel.add_instrument, instrument))
+                front_end.run_now(partial(trio.lowlevel.add_instrument, instrument))
                 operation(node)
                 instrument.has_ended = True
-                bridge.run_now(bool)  # Any pending signal has been delivered once this returns.
+                front_end.run_now(bool)  # Any pending signal has been delivered once this returns.
             except KeyboardInterrupt:
                 interrupted += 1
             instrument.has_ended = True
             was_reached = instrument.left <= 0
-            bridge.run_now(partial(trio.lowlevel.remove_instrument, instrument))
+            front_end.run_now(partial(trio.lowlevel.remove_instrument, instrument))
 
         eventually(
-            lambda: not busy_queues(node) and not bridge.run_now(tasks) - tasks_before,
+            lambda: not busy_queues(node) and not front_end.run_now(tasks) - tasks_before,
             "the node has ended all operations",
         )
         with node.sync.lock("ledger", wait=0.0):

@@ -17,7 +17,7 @@ import pytest
 import microos
 from microos import aio, blocking
 from microos._portal import threads
-from microos._portal.portal import WORKERS_IDLE
+from microos._portal.portal import IDLE_WORKERS_MAX
 from microos._portal.threads import ThreadsStuck
 
 pytestmark = pytest.mark.slow
@@ -72,8 +72,8 @@ def stop_with_error(node: Any) -> None:
     async def fail() -> None:
         raise AssertionError("broken invariant")
 
-    node._bridge.run_now(lambda: node._handle._kernel.tasks.spawn(fail))
-    while not node._bridge._portal.has_ended:
+    node._front_end.run_now(lambda: node._handle._kernel.tasks.spawn(fail))
+    while not node._front_end._portal.has_ended:
         time.sleep(0.01)
 
 
@@ -97,7 +97,7 @@ def test_cancelled_requests_keep_no_more_workers_than_the_limit() -> None:
                 call.cancel()
             await asyncio.gather(*calls, return_exceptions=True)
             await asyncio.sleep(0.2)
-            assert len(node._bridge._portal._idle) <= WORKERS_IDLE  # type: ignore[attr-defined]
+            assert len(node._front_end._portal._idle) <= IDLE_WORKERS_MAX  # type: ignore[attr-defined]
 
     asyncio.run(main())
 

@@ -18,9 +18,9 @@ import blocking_stub
 import microos
 from microos import aio, blocking
 from microos._base.handle import Handle
-from microos._portal.event_loop import AsyncioBridge
+from microos._portal.event_loop import AsyncioFrontEnd
 from microos._portal.portal import Portal
-from microos._portal.threads import ThreadBridge
+from microos._portal.threads import BlockingFrontEnd
 from tests.sim.scenario import Cluster, run_cluster
 
 LOCAL = microos.Settings.local()
@@ -60,10 +60,10 @@ def test_each_front_end_has_each_method_with_the_same_parameters(name: str, meth
 
     async def bridges() -> None:
         portal = Portal(lambda task: False)
-        threads = ThreadBridge(portal, 1, lambda source, note: None)
-        adapter = AsyncioBridge(portal, asyncio.new_event_loop(), threads)
-        for bridge in (threads, adapter):
-            found = inspect.signature(getattr(bridge.wrap(handle), method))
+        threads = BlockingFrontEnd(portal, 1, lambda source, note: None)
+        adapter = AsyncioFrontEnd(portal, asyncio.new_event_loop(), threads)
+        for front_end in (threads, adapter):
+            found = inspect.signature(getattr(front_end.wrap(handle), method))
             assert ["self", *found.parameters] == list(wanted.parameters)
             assert [p.kind for p in found.parameters.values()] == [
                 p.kind for p in list(wanted.parameters.values())[1:]
@@ -78,8 +78,8 @@ def test_each_front_end_has_each_method_with_the_same_parameters(name: str, meth
 def test_each_front_end_is_opened_with_the_same_arguments() -> None:
     wanted = inspect.signature(microos.open).parameters
 
-    for bridge in (aio.open, blocking.open, blocking.lazy):
-        assert inspect.signature(bridge).parameters == wanted
+    for front_end in (aio.open, blocking.open, blocking.lazy):
+        assert inspect.signature(front_end).parameters == wanted
 
 
 # The same scenario on every front end.

@@ -75,7 +75,7 @@ def test_an_unresponsive_node_is_reported(monkeypatch: pytest.MonkeyPatch) -> No
 
     with blocking.open(settings=microos.Settings.local()) as node:
         node.statistics()
-        node._bridge._portal.post(lambda: release.wait(10.0))  # type: ignore[attr-defined]
+        node._front_end._portal.post(lambda: release.wait(10.0))  # type: ignore[attr-defined]
         with pytest.raises(microos.UnavailableError, match="did not respond within"):
             node.statistics()
         release.set()
@@ -90,7 +90,7 @@ def test_application_cancellation_wins_over_a_lost_lock() -> None:
             async def hold() -> None:
                 async with node.sync.lock("ledger") as lease:
                     session = lease._handle._session  # type: ignore[attr-defined]
-                    node._bridge.run_now(lambda: session.end("expired"))  # type: ignore[attr-defined]
+                    node._front_end.run_now(lambda: session.end("expired"))  # type: ignore[attr-defined]
                     entered.set()
                     await asyncio.sleep(30.0)
 

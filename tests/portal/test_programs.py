@@ -44,7 +44,7 @@ def test_a_lost_lock_cancels_the_block_of_an_asyncio_task() -> None:
             with pytest.raises(microos.LeaseLostError, match="was lost"):
                 async with node.sync.lock("ledger", ttl=1.0) as lease:
                     lease_handle = lease._handle  # type: ignore[attr-defined]
-                    node._bridge._portal.post(lambda: lease_handle._session.end("expired"))  # type: ignore[attr-defined]
+                    node._front_end._portal.post(lambda: lease_handle._session.end("expired"))  # type: ignore[attr-defined]
                     await asyncio.sleep(30.0)
             current = asyncio.current_task()
             assert current is not None
@@ -63,7 +63,7 @@ def test_a_lost_lock_is_seen_by_a_thread() -> None:
         with pytest.raises(microos.LeaseLostError, match="was lost"):
             with node.sync.lock("ledger") as lease:
                 handle = lease._handle  # type: ignore[attr-defined]
-                node._bridge.run_now(lambda: handle._session.end("expired"))  # type: ignore[attr-defined]
+                node._front_end.run_now(lambda: handle._session.end("expired"))  # type: ignore[attr-defined]
                 assert lease.lost == "expired"
                 with pytest.raises(microos.LeaseLostError):
                     lease.check()
@@ -76,7 +76,7 @@ def test_a_node_error_aborts_the_block_of_the_application() -> None:
     async def main() -> None:
         async with aio.open(settings=LOCAL) as node:
             handle = node._handle  # type: ignore[attr-defined]
-            node._bridge._portal.post(lambda: handle._kernel.tasks.spawn(fail))  # type: ignore[attr-defined]
+            node._front_end._portal.post(lambda: handle._kernel.tasks.spawn(fail))  # type: ignore[attr-defined]
             await asyncio.sleep(30.0)
 
     with pytest.raises(AssertionError, match="broken invariant"):

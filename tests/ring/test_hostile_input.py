@@ -26,7 +26,7 @@ from microos.ring.messages import (
     decode_request,
     decode_response,
 )
-from microos.ring.version_clock import STAMP_MAX, STEP, VersionClock
+from microos.ring.version_clock import LIMIT_STEP, STAMP_MAX, VersionClock
 from tests.ring.harness import NAME, Harness, entry
 from tests.ring.log import owner
 from tests.sim.fuzzer import MessageFuzzer, store_fields
@@ -94,7 +94,7 @@ def _use(rng: random.Random, harness: Harness) -> None:
             case 3:
                 harness.begin_update()
             case _:
-                harness.core.find(b"b\0", b"", deadline=harness.now + 2.0, now=harness.now)
+                harness.core.scan(b"b\0", b"", deadline=harness.now + 2.0, now=harness.now)
     except MicroosError:
         pass
 
@@ -125,7 +125,7 @@ def test_a_flood_of_rising_stamps_does_not_make_the_clocks_diverge() -> None:
     one, two = VersionClock(2e9, 0.0), VersionClock(2e9, 0.1)
     for number in range(10_000):
         with suppress(RemoteProtocolError):
-            one.observe(max(STAMP_MAX, one.peek(0.0)) + STEP, number / 10_000)
+            one.observe(max(STAMP_MAX, one.peek(0.0)) + LIMIT_STEP, number / 10_000)
     with suppress(RemoteProtocolError):
         two.observe(one.next(1.0), 1.0)
     two.observe(one.next(2.0), 2.0)

@@ -25,9 +25,9 @@ from microos.ring.epochs import (
     SettleSlots,
 )
 from microos.ring.planner import (
+    PAUSE_REASON,
     PROBATION,
     REMOVAL_WINDOW,
-    REMOVALS,
     SETTLE_INTERVAL,
     InSyncReport,
     RingCommandFinished,
@@ -413,7 +413,7 @@ def test_majority_is_not_removed_immediately() -> None:
         leader.see(name, "dead")
         leader.run(3.0)
 
-    assert leader.run(60.0) == [PauseRing(REMOVALS)]
+    assert leader.run(60.0) == [PauseRing(PAUSE_REASON)]
     assert leader.members() == "abcde"
     assert leader.diagnostics == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
     assert leader.run(600.0) == []
@@ -427,7 +427,7 @@ def test_removal_limit_counts_earlier_removals() -> None:
     assert leader.members() == "abe"
     leader.see("e", "dead")
 
-    assert leader.run(20.0) == [PauseRing(REMOVALS)]
+    assert leader.run(20.0) == [PauseRing(PAUSE_REASON)]
 
 
 def test_two_of_five_may_be_removed_one_after_the_other() -> None:
@@ -476,7 +476,7 @@ def test_pause_by_the_planner_ends_after_a_minute_if_a_minority_is_dead() -> Non
     leader.see("e", "dead")  # A crash loop: every process has a new ID, and none returns.
     leader.see("f")
     leader.run(20.0)
-    assert leader.state.paused == REMOVALS
+    assert leader.state.paused == PAUSE_REASON
 
     leader.run(REMOVAL_WINDOW)
 
@@ -486,7 +486,7 @@ def test_pause_by_the_planner_ends_after_a_minute_if_a_minority_is_dead() -> Non
 
 def test_new_leader_waits_a_minute_before_it_resumes_the_ring() -> None:
     leader = ring_of("abcde")
-    leader.apply(PauseRing(REMOVALS))
+    leader.apply(PauseRing(PAUSE_REASON))
     leader.see("e", "dead")
 
     assert leader.run(REMOVAL_WINDOW - 1.0) == []

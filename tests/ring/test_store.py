@@ -56,12 +56,12 @@ class StoreMachine(RuleBasedStateMachine):
             self.kept[slot, name] = entry
 
     @rule(after=st.just(b"") | names, count=st.integers(1, 20))
-    def find(self, after: bytes, count: int) -> None:
+    def scan(self, after: bytes, count: int) -> None:
         values = sorted(name for (_, name), entry in self.kept.items() if not is_tombstone(entry))
         expected = [name for name in values if name > after]
 
-        assert self.store.find(b"b\0", after, count) == expected[:count]
-        assert self.store.find(b"c\0", after, count) == []
+        assert self.store.scan(b"b\0", after, count) == expected[:count]
+        assert self.store.scan(b"c\0", after, count) == []
 
     @rule(passed=st.integers(0, 300))
     def expire(self, passed: int) -> None:
@@ -215,7 +215,7 @@ def test_memory_pressure_evicts_the_least_recently_used_value() -> None:
         store.apply(0, name, entry)
         store.use(0, names[0], 0)
 
-    left = store.find(b"b\0", b"", 200)
+    left = store.scan(b"b\0", b"", 200)
     assert len(left) > 10
     assert left == [names[0], *names[32 - len(left) :], kept]
     assert store.evicted == 31 - len(left)

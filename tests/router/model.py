@@ -143,7 +143,7 @@ class Model:
             demand = self._random.gauss(DEMAND, DEMAND)
         endpoint = self._random.choice(self.callers)
         try:
-            candidate = endpoint.choose(self.now, tried={}, drained={})
+            candidate = endpoint.choose(self.now, tried={}, declined={})
         except CircuitOpenError:
             self.refused += 1
             return

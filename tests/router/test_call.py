@@ -28,7 +28,7 @@ from microos.router._budget import RESERVE
 from microos.router._call import HandlerDeadline, current_deadline
 from microos.router._middleware import OutgoingCall, middleware
 from microos.router._router import Router
-from microos.router._view import COMPARED_MAX
+from microos.router._view import SUGGESTION_CANDIDATES_MAX
 from microos.rpc.messages import LoadReport, ResponseFrame
 from tests.router.fake import (
     LOAD,
@@ -667,7 +667,9 @@ async def test_no_suggestion_is_computed_among_very_many_endpoints(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(0))
-    kernel.join(1, endpoints=tuple(f"charge{number:03}" for number in range(COMPARED_MAX + 1)))
+    kernel.join(
+        1, endpoints=tuple(f"charge{number:03}" for number in range(SUGGESTION_CANDIDATES_MAX + 1))
+    )
     kernel.default = LACKS
 
     error = await fails(router_on(kernel), Endpoint("shop.charge"))

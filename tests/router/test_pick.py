@@ -15,9 +15,9 @@ from microos.router._breaker import NO_PENALTIES
 from microos.router._pick import (
     CANDIDATES_MAX,
     DRAIN_WAIT,
-    RECENT,
-    SUBSET,
-    SUBSET_ABOVE,
+    SHORTLIST_RECENT,
+    SUBSET_SIZE,
+    SUBSET_THRESHOLD,
     Candidate,
     EndpointLatency,
     LoadBalancer,
@@ -33,25 +33,27 @@ class Instances:
     """A pool of n instances, with a clock and shorthand methods for events."""
 
     def __init__(self, count: int, *, callers: int = 1, seed: int = 0, caller: str = "me") -> None:
-        self.pool = LoadBalancer(caller, random.Random(seed))
-        self.pool.callers = callers
-        self.pool.sync([(name(n), False) for n in range(count)])
-        self.pace = EndpointLatency()
+        self.balancer = LoadBalancer(caller, random.Random(seed))
+        self.balancer.callers = callers
+        self.balancer.sync([(name(n), False) for n in range(count)])
+        self.averages = EndpointLatency()
         self.now = 100.0
 
     def __getitem__(self, number: int) -> Candidate:
-        return next(c for c in self.pool.candidates if c.node_id == name(number))
+        return next(c for c in self.balancer.candidates if c.node_id == name(number))
 
     def answer(self, number: int, *, queue: int = 0, service: float = 0.01, cap: int = 1) -> None:
         load = LoadReport(queue, int(service * 1e6), cap)
-        self.pool.record_response(self[number], self.pace, load, self.now)
+        self.balancer.record_response(self[number], self.averages, load, self.now)
 
     def send(self, number: int) -> int:
-        return self.pool.sent(self[number], self.pace, self.now)
+        return self.balancer.sent(self[number], self.averages, self.now)
 
     def pick(self, penalties: dict[str, float] | None = None) -> int:
-        found = self.pool.least_load(self.pool.candidates, self.now, penalties or NO_PENALTIES)
-        self.pool.check()
+        found = self.balancer.least_load(
+            self.balancer.candidates, self.now, penalties or NO_PENALTIES
+        )
+        self.balancer.check()
         return int(found.node_id, 16)
 
     def picks(self, times: int = 400) -> Counter[int]:
@@ -83,7 +85,7 @@ def test_slowness_is_the_ratio_to_the_mean_of_the_endpoint() -> None:
     instances.answer(0, service=0.03)
 
     mean = 0.01 + 0.02 * (0.03 - 0.01)
-    assert instances.pace.service_time == pytest.approx(mean)
+    assert instances.averages.service_time == pytest.approx(mean)
     assert instances[0].slowness == pytest.approx(1.0 + 0.5 * (0.03 / mean - 1.0))
 
 
@@ -101,11 +103,11 @@ def test_a_failure_updates_the_queue_but_not_the_slowness() -> None:
     instances = after_answers(3)
     instances[0].suspect_until = instances.now + 1.0
 
-    instances.pool.record_load(instances[0], LoadReport(4, 1), instances.now)
+    instances.balancer.record_load(instances[0], LoadReport(4, 1), instances.now)
 
     assert instances[0].queue == 2.0
     assert instances[0].slowness == 1.0
-    assert instances.pace.service_time == pytest.approx(0.01)
+    assert instances.averages.service_time == pytest.approx(0.01)
     assert instances[0].suspect_until == instances.now + 1.0
 
 
@@ -116,19 +118,19 @@ def test_an_out_of_range_report_is_clamped(load: LoadReport) -> None:
     instances = after_answers(3)
 
     for _ in range(50):
-        instances.pool.record_response(instances[0], instances.pace, load, instances.now)
+        instances.balancer.record_response(instances[0], instances.averages, load, instances.now)
 
     assert instances.pick() in range(3)
-    assert instances.pace.service_time > 0.0
+    assert instances.averages.service_time > 0.0
 
 
 def test_a_response_without_a_report_ends_the_suspicion() -> None:
     instances = after_answers(3)
-    instances.pool.failed(instances[0], instances.now)
+    instances.balancer.failed(instances[0], instances.now)
 
-    instances.pool.record_response(instances[0], instances.pace, None, instances.now)
+    instances.balancer.record_response(instances[0], instances.averages, None, instances.now)
 
-    assert not instances.pool.is_suspect(instances[0], instances.now)
+    assert not instances.balancer.is_suspect(instances[0], instances.now)
     assert instances[0].suspicions == 0
 
 
@@ -229,7 +231,7 @@ def test_ties_are_broken_at_random() -> None:
 
 def test_a_single_instance_is_picked_even_if_it_is_suspect() -> None:
     instances = Instances(1)
-    instances.pool.failed(instances[0], instances.now)
+    instances.balancer.failed(instances[0], instances.now)
     instances.send(0)
 
     assert instances.pick() == 0
@@ -242,7 +244,7 @@ def test_a_single_instance_is_picked_even_if_it_is_suspect() -> None:
 def test_one_failure_makes_an_instance_suspect_for_a_second(count: int) -> None:
     instances = after_answers(count)
 
-    instances.pool.failed(instances[0], instances.now)
+    instances.balancer.failed(instances[0], instances.now)
 
     assert 0 not in instances.picks()
     instances.now += 1.5
@@ -253,8 +255,8 @@ def test_each_suspicion_lasts_twice_as_long() -> None:
     instances = after_answers(3)
     waits = []
     for _ in range(8):
-        instances.pool.failed(instances[0], instances.now)
-        instances.pool.failed(instances[0], instances.now)
+        instances.balancer.failed(instances[0], instances.now)
+        instances.balancer.failed(instances[0], instances.now)
         waits.append(instances[0].suspect_until - instances.now)
         instances.now = instances[0].suspect_until
 
@@ -266,7 +268,7 @@ def test_each_suspicion_lasts_twice_as_long() -> None:
 def test_a_failure_of_half_weight_is_suspected_half_as_long() -> None:
     instances = after_answers(3)
 
-    instances.pool.failed(instances[0], instances.now, 0.5)
+    instances.balancer.failed(instances[0], instances.now, 0.5)
 
     assert 0.25 <= instances[0].suspect_until - instances.now <= 0.75
 
@@ -274,7 +276,7 @@ def test_a_failure_of_half_weight_is_suspected_half_as_long() -> None:
 @pytest.mark.parametrize("count", [2, 5])
 def test_suspects_are_picked_only_if_all_instances_are_suspect(count: int) -> None:
     instances = after_answers(count)
-    instances.pool.failed(instances[0], instances.now)
+    instances.balancer.failed(instances[0], instances.now)
     for number in range(1, count):
         for _ in range(20):
             instances.answer(number, queue=1000)
@@ -283,16 +285,16 @@ def test_suspects_are_picked_only_if_all_instances_are_suspect(count: int) -> No
 
     assert instances.pick() != 0
     for number in range(1, count):
-        instances.pool.failed(instances[number], instances.now)
+        instances.balancer.failed(instances[number], instances.now)
     assert instances.pick() == 0
 
 
 @pytest.mark.parametrize("count", [2, 5])
 def test_instances_that_gossip_suspects_are_picked_last(count: int) -> None:
     instances = after_answers(count)
-    instances.pool.sync([(name(n), n == 0) for n in range(count)])
+    instances.balancer.sync([(name(n), n == 0) for n in range(count)])
     for number in range(1, count):
-        instances.pool.failed(instances[number], instances.now)
+        instances.balancer.failed(instances[number], instances.now)
 
     assert 0 not in instances.picks()
 
@@ -302,14 +304,14 @@ def test_a_late_response_makes_an_instance_suspect(count: int) -> None:
     instances = after_answers(count)
     number = instances.send(0)
     instances.now += 0.19
-    assert not instances.pool.is_suspect(instances[0], instances.now)
+    assert not instances.balancer.is_suspect(instances[0], instances.now)
 
     instances.now += 0.02
 
     assert 0 not in instances.picks()
     assert instances[0].suspicions == 1
-    instances.pool.ended(instances[0], number)
-    instances.pool.check()
+    instances.balancer.ended(instances[0], number)
+    instances.balancer.check()
 
 
 def test_a_late_response_explained_by_the_queue_raises_no_suspicion() -> None:
@@ -320,13 +322,13 @@ def test_a_late_response_explained_by_the_queue_raises_no_suspicion() -> None:
 
     instances.now += 1.0
 
-    assert not instances.pool.is_suspect(instances[0], instances.now)
+    assert not instances.balancer.is_suspect(instances[0], instances.now)
 
 
 def test_a_draining_instance_is_avoided_until_its_next_report() -> None:
     instances = after_answers(3)
-    instances.pool.record_response(
-        instances[0], instances.pace, LoadReport(0, 10_000, 1, 1), instances.now
+    instances.balancer.record_response(
+        instances[0], instances.averages, LoadReport(0, 10_000, 1, 1), instances.now
     )
 
     instances.now += DRAIN_WAIT - 0.1
@@ -343,12 +345,12 @@ def test_of_many_candidates_those_with_new_reports_and_random_ones_are_scored() 
     instances = Instances(100)
     for number in range(100):
         instances.answer(number, queue=9)
-    for number in range(50, 50 + RECENT):
+    for number in range(50, 50 + SHORTLIST_RECENT):
         for _ in range(20):
             instances.answer(number, queue=0)
 
-    assert set(instances.picks()) <= set(range(50, 50 + RECENT))
-    for number in range(50, 50 + RECENT):
+    assert set(instances.picks()) <= set(range(50, 50 + SHORTLIST_RECENT))
+    for number in range(50, 50 + SHORTLIST_RECENT):
         for _ in range(20):
             instances.answer(number, queue=500)
     explored = [number for number in instances.picks().elements() if number not in range(50, 66)]
@@ -358,11 +360,11 @@ def test_of_many_candidates_those_with_new_reports_and_random_ones_are_scored() 
 
 def test_only_the_given_candidates_are_picked_among_many() -> None:
     instances = after_answers(100)
-    some = [c for c in instances.pool.candidates if int(c.node_id, 16) % 2]
+    some = [c for c in instances.balancer.candidates if int(c.node_id, 16) % 2]
     assert len(some) > CANDIDATES_MAX
 
     found = {
-        instances.pool.least_load(some, instances.now, NO_PENALTIES).node_id for _ in range(400)
+        instances.balancer.least_load(some, instances.now, NO_PENALTIES).node_id for _ in range(400)
     }
 
     assert found <= {c.node_id for c in some}
@@ -371,13 +373,13 @@ def test_only_the_given_candidates_are_picked_among_many() -> None:
 def test_each_caller_uses_its_own_subset_of_very_many_instances() -> None:
     subsets = []
     for caller in range(20):
-        instances = Instances(SUBSET_ABOVE + 1, caller=name(caller))
-        assert len(instances.pool.candidates) == SUBSET
-        subsets.append({c.node_id for c in instances.pool.candidates})
+        instances = Instances(SUBSET_THRESHOLD + 1, caller=name(caller))
+        assert len(instances.balancer.candidates) == SUBSET_SIZE
+        subsets.append({c.node_id for c in instances.balancer.candidates})
 
     used = Counter(node for subset in subsets for node in subset)
-    assert len(used) > 0.98 * SUBSET_ABOVE
-    assert len(Instances(SUBSET_ABOVE).pool.candidates) == SUBSET_ABOVE
+    assert len(used) > 0.98 * SUBSET_THRESHOLD
+    assert len(Instances(SUBSET_THRESHOLD).balancer.candidates) == SUBSET_THRESHOLD
 
 
 def test_sync_removes_only_the_instances_that_are_gone() -> None:
@@ -385,13 +387,13 @@ def test_sync_removes_only_the_instances_that_are_gone() -> None:
     gone = instances[0]
     number = instances.send(0)
 
-    assert instances.pool.sync([(name(1), False), (name(3), False)]) == [name(0), name(2)]
+    assert instances.balancer.sync([(name(1), False), (name(3), False)]) == [name(0), name(2)]
 
-    instances.pool.record_response(gone, instances.pace, LoadReport(1, 1000), instances.now)
-    instances.pool.ended(gone, number)
-    instances.pool.check()
+    instances.balancer.record_response(gone, instances.averages, LoadReport(1, 1000), instances.now)
+    instances.balancer.ended(gone, number)
+    instances.balancer.check()
     assert instances[1].reported_at == instances.now
-    assert [c.node_id for c in instances.pool.candidates] == [name(1), name(3)]
+    assert [c.node_id for c in instances.balancer.candidates] == [name(1), name(3)]
 
 
 # Other strategies.
@@ -402,11 +404,13 @@ def test_round_robin_picks_the_instances_in_turn() -> None:
 
     def turn(*numbers: int) -> int:
         candidates = [instances[n] for n in numbers]
-        return int(instances.pool.round_robin(candidates, instances.now, NO_PENALTIES).node_id, 16)
+        return int(
+            instances.balancer.round_robin(candidates, instances.now, NO_PENALTIES).node_id, 16
+        )
 
     assert [turn(0, 1, 2) for _ in range(5)] == [0, 1, 2, 0, 1]
     assert [turn(0, 1) for _ in range(3)] == [0, 1, 0]
-    instances.pool.failed(instances[1], instances.now)
+    instances.balancer.failed(instances[1], instances.now)
     assert [turn(0, 1, 2) for _ in range(3)] == [2, 0, 2]
 
 
@@ -414,7 +418,9 @@ def test_the_random_pick_is_uniform() -> None:
     instances = Instances(4)
 
     found = Counter(
-        instances.pool.at_random(instances.pool.candidates, instances.now, NO_PENALTIES).node_id
+        instances.balancer.at_random(
+            instances.balancer.candidates, instances.now, NO_PENALTIES
+        ).node_id
         for _ in range(4000)
     )
 
@@ -425,9 +431,11 @@ def test_only_the_keys_of_an_instance_that_leaves_move() -> None:
     ten, nine = Instances(10), Instances(9)
 
     def places(instances: Instances) -> dict[str, str]:
-        candidates = instances.pool.candidates
+        candidates = instances.balancer.candidates
         keys = (f"key-{n}" for n in range(1000))
-        return {key: instances.pool.by_key(candidates, instances.now, key).node_id for key in keys}
+        return {
+            key: instances.balancer.by_key(candidates, instances.now, key).node_id for key in keys
+        }
 
     before, after = places(ten), places(nine)
 
@@ -438,12 +446,12 @@ def test_only_the_keys_of_an_instance_that_leaves_move() -> None:
 
 def test_a_hot_key_does_not_overload_its_instance() -> None:
     instances = Instances(10)
-    candidates = instances.pool.candidates
+    candidates = instances.balancer.candidates
 
     homes = []
     for _ in range(1000):
-        found = instances.pool.by_key(candidates, instances.now, "popular")
-        instances.pool.sent(found, instances.pace, instances.now)
+        found = instances.balancer.by_key(candidates, instances.now, "popular")
+        instances.balancer.sent(found, instances.averages, instances.now)
         homes.append(found)
 
     assert len(set(homes[:16])) == 1
@@ -452,13 +460,13 @@ def test_a_hot_key_does_not_overload_its_instance() -> None:
 
 def test_a_key_leaves_a_suspect_instance_and_returns() -> None:
     instances = Instances(5)
-    home = instances.pool.by_key(instances.pool.candidates, instances.now, "k")
+    home = instances.balancer.by_key(instances.balancer.candidates, instances.now, "k")
 
-    instances.pool.failed(home, instances.now)
-    assert instances.pool.by_key(instances.pool.candidates, instances.now, "k") is not home
+    instances.balancer.failed(home, instances.now)
+    assert instances.balancer.by_key(instances.balancer.candidates, instances.now, "k") is not home
     instances.now += 1.5
 
-    assert instances.pool.by_key(instances.pool.candidates, instances.now, "k") is home
+    assert instances.balancer.by_key(instances.balancer.candidates, instances.now, "k") is home
 
 
 # Random schedules.
@@ -477,33 +485,33 @@ def test_picks_are_valid_in_random_schedules(
     instances = Instances(count, callers=callers)
     in_flight: list[tuple[Candidate, int]] = []
     for number, step, size in steps:
-        candidates = instances.pool.candidates
+        candidates = instances.balancer.candidates
         candidate = candidates[number % len(candidates)]
         if step == "send":
             in_flight.append(
-                (candidate, instances.pool.sent(candidate, instances.pace, instances.now))
+                (candidate, instances.balancer.sent(candidate, instances.averages, instances.now))
             )
         elif step == "end" and in_flight:
-            instances.pool.ended(*in_flight.pop(size % len(in_flight)))
+            instances.balancer.ended(*in_flight.pop(size % len(in_flight)))
         elif step == "answer":
             load = LoadReport(size % 20, size * 50, 1 + number % 4, size % 7 == 0)
-            instances.pool.record_response(candidate, instances.pace, load, instances.now)
+            instances.balancer.record_response(candidate, instances.averages, load, instances.now)
         elif step == "fail":
-            instances.pool.failed(candidate, instances.now)
+            instances.balancer.failed(candidate, instances.now)
         elif step == "drain":
-            instances.pool.mark_draining(candidate, instances.now)
+            instances.balancer.mark_draining(candidate, instances.now)
         elif step == "wait":
             instances.now += size / 500
         elif step == "sync":
-            instances.pool.sync([(name(n), n % 5 == 4) for n in range(number % 40 + 1)])
-        instances.pool.check()
+            instances.balancer.sync([(name(n), n % 5 == 4) for n in range(number % 40 + 1)])
+        instances.balancer.check()
 
-        candidates = instances.pool.candidates
+        candidates = instances.balancer.candidates
         for found in (
-            instances.pool.least_load(candidates, instances.now, NO_PENALTIES),
-            instances.pool.round_robin(candidates, instances.now, NO_PENALTIES),
-            instances.pool.at_random(candidates, instances.now, NO_PENALTIES),
-            instances.pool.by_key(candidates, instances.now, "k"),
+            instances.balancer.least_load(candidates, instances.now, NO_PENALTIES),
+            instances.balancer.round_robin(candidates, instances.now, NO_PENALTIES),
+            instances.balancer.at_random(candidates, instances.now, NO_PENALTIES),
+            instances.balancer.by_key(candidates, instances.now, "k"),
         ):
             assert found in candidates
             if len(candidates) <= CANDIDATES_MAX:
@@ -520,13 +528,13 @@ def test_picking_one_of_fifty_takes_microseconds() -> None:
     instances = Instances(50, callers=10)
     for number in range(50):
         instances.answer(number, queue=number % 5, service=0.001 * (1 + number % 7))
-    candidates = instances.pool.candidates
+    candidates = instances.balancer.candidates
 
     best = math.inf
     for _ in range(20):
         begun = time.perf_counter()
         for _ in range(100):
-            instances.pool.least_load(candidates, instances.now, NO_PENALTIES)
+            instances.balancer.least_load(candidates, instances.now, NO_PENALTIES)
         best = min(best, (time.perf_counter() - begun) / 100)
 
     print(f"router pick of 50 {best * 1e6:.1f} us of 20 us")

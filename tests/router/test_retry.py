@@ -182,7 +182,7 @@ def test_rejections_by_draining_instances_cost_neither_budget_nor_attempts() -> 
 
     assert call.budget.used == 0
     assert call.tries.retries == 0
-    assert list(call.tries.drained) == [f"n{n}" for n in range(7)]
+    assert list(call.tries.declined) == [f"n{n}" for n in range(7)]
     assert call.fail(refused()) == 0.0
 
 
@@ -271,5 +271,5 @@ def test_the_limits_hold_in_random_sequences_of_errors(
         assert idempotent or not isinstance(error, UncertainError)
         call.now += pause
         assert call.now < 10.0
-    assert call.attempts - len(call.tries.drained) <= attempts
+    assert call.attempts - len(call.tries.declined) <= attempts
     assert call.budget.used == call.tries.retries

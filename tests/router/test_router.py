@@ -162,7 +162,7 @@ async def test_every_live_node_counts_as_a_caller(autojump_clock: MockClock) -> 
     kernel = FakeKernel(range(1, 4))
     router = router_on(kernel)
     await router._call(BUY, ("hat",))
-    pool = router._services["shop"].pool
+    pool = router._services["shop"].balancer
     assert pool.callers == 3
 
     for number in range(4, 11):

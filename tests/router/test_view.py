@@ -52,13 +52,13 @@ class Shop:
 
     def choose(self, *tried: int, key: str | None = None) -> int:
         names = {instance(n).node: False for n in tried}
-        found = self.buy.choose(self.now, key=key, tried=names, drained={})
+        found = self.buy.choose(self.now, key=key, tried=names, declined={})
         self.view.check()
         assert found is not None
         return int(found.node_id, 16)
 
     def attempt(self, number: int, outcome: UnavailableError | RejectedError | LoadReport) -> None:
-        attempt = RoutedAttempt(self.buy, self.view.pool.candidates[number], self.now)
+        attempt = RoutedAttempt(self.buy, self.view.balancer.candidates[number], self.now)
         if isinstance(outcome, LoadReport):
             attempt.record_response(outcome, self.now)
         else:
@@ -121,12 +121,12 @@ def test_errors_report_the_queue_too() -> None:
     shop.attempt(0, no)
     shop.attempt(1, refused(LoadReport(6, 1)))
 
-    assert [candidate.queue for candidate in shop.view.pool.candidates] == [4.0, 3.0, 0.0]
+    assert [candidate.queue for candidate in shop.view.balancer.candidates] == [4.0, 3.0, 0.0]
 
 
 def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     shop = Shop(3, breaker=Breaker(consecutive=1))
-    candidate = shop.view.pool.candidates[0]
+    candidate = shop.view.balancer.candidates[0]
     attempt = RoutedAttempt(shop.buy, candidate, shop.now)
 
     attempt.record_response(IDLE, shop.now)
@@ -134,7 +134,7 @@ def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     attempt.timed_out(shop.now)
     attempt.close()
 
-    assert not shop.view.pool.is_suspect(candidate, shop.now)
+    assert not shop.view.balancer.is_suspect(candidate, shop.now)
     assert shop.buy.circuits is not None
     assert shop.buy.circuits.all_healthy
 
@@ -145,7 +145,7 @@ def test_the_rejection_of_an_overloaded_instance_counts_half() -> None:
     for _ in range(9):
         shop.attempt(0, OverloadedError("full"))
 
-    assert shop.view.pool.candidates[0].suspect_until - shop.now <= 0.75
+    assert shop.view.balancer.candidates[0].suspect_until - shop.now <= 0.75
     assert shop.buy.circuits is not None
     assert shop.buy.circuits.all_healthy
 
@@ -185,7 +185,7 @@ def test_an_instance_that_can_be_reached_again_is_called_immediately() -> None:
     shop.view.sync([instance(0), gone[1]], callers=1)
 
     assert [shop.choose() for _ in range(5)] == [0] * 5
-    assert not shop.view.pool.is_suspect(shop.view.pool.candidates[0], shop.now)
+    assert not shop.view.balancer.is_suspect(shop.view.balancer.candidates[0], shop.now)
 
 
 def test_unknown_services_and_services_without_instances_have_different_reasons() -> None:

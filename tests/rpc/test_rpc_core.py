@@ -18,7 +18,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.rpc.core import RpcConnection
-from microos.rpc.effects import NOTHING, CallArrived, CallCancelled, CallFailed, Event
+from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, Event
 from microos.rpc.messages import (
     DEPTH_SHIFT,
     FOREVER_MS,
@@ -69,7 +69,7 @@ def test_a_call_gets_a_response() -> None:
 
     assert call == CallArrived(id, "s.f", b"question", 101.0, 2, {"k": "v"})
     assert pair.deliver_to_a() == [ResponseFrame(id, LOAD, 0, b"answer")]
-    assert pair.a.core.take() == NOTHING
+    assert pair.a.core.take() == NO_EFFECTS
 
 
 def test_a_call_fails_with_the_error_of_the_callee() -> None:
@@ -146,7 +146,7 @@ def test_an_invalid_call_raises_and_sends_nothing() -> None:
         core.call("s.f", b"", **ok, metadata={"k" * 129: ""})
 
     assert (late.value.reason, large.value.reason) == ("deadline", "size")
-    assert core.take() is NOTHING
+    assert core.take() is NO_EFFECTS
     assert core.deadline == inf
     core.check()
 
@@ -285,7 +285,7 @@ def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
     pair.b.core.respond(id, b"too late", None)
     pair.b.core.fail(id, RejectedError("too late"), None)
 
-    assert pair.b.core.take() is NOTHING
+    assert pair.b.core.take() is NO_EFFECTS
 
 
 def test_a_call_that_arrives_without_time_left_is_rejected() -> None:
@@ -324,7 +324,7 @@ def test_a_cancelled_call_stops_its_handler() -> None:
 
     assert pair.deliver_to_b() == [CallCancelled(id, CancelReason.HEDGE)]
     assert in_flight(pair.a.core).pending == in_flight(pair.b.core).running == 0
-    assert pair.a.core.take() is NOTHING
+    assert pair.a.core.take() is NO_EFFECTS
 
 
 def test_a_response_to_a_cancelled_call_is_dropped() -> None:
@@ -345,7 +345,7 @@ def test_frames_of_an_unknown_call_are_dropped() -> None:
     core.receive(encode(ResponseFrame(7, None, 0, b"")), 100.0)
     core.receive(encode(CancelFrame(7, CancelReason.CALLER)), 100.0)
 
-    assert core.take() is NOTHING
+    assert core.take() is NO_EFFECTS
 
 
 # Long bodies.
@@ -440,7 +440,7 @@ def test_a_call_that_expires_before_its_body_is_complete_does_not_start() -> Non
     for chunk in effects.frames[1:]:
         pair.b.core.receive(chunk, 102.0)
 
-    assert pair.b.core.take() is NOTHING
+    assert pair.b.core.take() is NO_EFFECTS
 
 
 def test_a_call_whose_body_is_complete_after_the_deadline_is_rejected() -> None:
@@ -532,7 +532,7 @@ def test_a_call_of_which_a_chunk_could_not_be_sent_is_cancelled() -> None:
     assert isinstance(failure.error, OverloadedError)
     pair.b.core.receive(pair.a.frames[-1], 100.0)
     assert decode_frame(pair.a.frames[-1]) == CancelFrame(id, CancelReason.CALLER)
-    assert pair.b.core.take() is NOTHING
+    assert pair.b.core.take() is NO_EFFECTS
     assert in_flight(pair.b.core).running == 0
 
 
@@ -546,7 +546,7 @@ def test_a_response_that_could_not_be_sent_is_dropped() -> None:
     for frame in effects.frames:
         pair.b.core.unsent(frame, OverloadedError("the link is full"))
 
-    assert pair.b.core.take() is NOTHING
+    assert pair.b.core.take() is NO_EFFECTS
 
 
 # Losing the link.

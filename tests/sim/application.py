@@ -21,7 +21,7 @@ from microos._base.clock import Clock
 from microos._portal.activity import current_activity
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, SameLoopAdapter
-from microos._portal.threads import ThreadBridge
+from microos._portal.threads import BlockingFrontEnd
 from microos.testing._sim.process import SimulatedProcess
 
 FrontEnd = Literal["trio", "threads", "asyncio"]
@@ -38,7 +38,7 @@ class SimulatedApplication(SameLoopAdapter):
         self._callbacks: list[Callable[[], object]] = []
         self._portal: Portal
 
-    def attach(self, portal: Portal, threads: ThreadBridge) -> Adapter:
+    def attach(self, portal: Portal, threads: BlockingFrontEnd) -> Adapter:
         """Become the adapter of a node. Pass this method to `open_in_runtime`."""
         self._portal = portal
         return self

@@ -14,7 +14,7 @@ from microos._cluster.consensus.sessions import EventLoopHung
 from microos._cluster.shutdown.leases import GracePeriodExceeded
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter
-from microos._portal.threads import ThreadBridge
+from microos._portal.threads import BlockingFrontEnd
 from microos.event._record import PARTITIONS, key_hash
 from microos.sync._lock import Lease
 from tests.acceptance.test_client import start_client
@@ -58,7 +58,7 @@ class Shop:
         self.fails = False
         self._until = until
 
-    def _attach(self, portal: Portal, threads: ThreadBridge) -> Adapter:
+    def _attach(self, portal: Portal, threads: BlockingFrontEnd) -> Adapter:
         process = self.cluster.machines[OLD].process
         assert process is not None
         self.application = SimulatedApplication(process.clock, self._front_end)

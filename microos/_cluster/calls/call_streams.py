@@ -17,7 +17,7 @@ from microos._cluster.calls.outgoing import CallerStreams, Outcome, OutcomeWaite
 from microos._cluster.calls.peer import CallPeer, DeferredResponder
 from microos._cluster.calls.streams import ItemReceiver, PullRequest
 from microos.errors import MicroosError, RejectedError
-from microos.rpc.messages import INTERNAL, ResponseFrame
+from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame
 
 
 @dataclass(eq=False, repr=False)
@@ -64,7 +64,9 @@ class CallStreams:
                 peer.streams[True, id] = streams.arguments
             if streams.results is not None:
                 source = (
-                    items.INTERNAL_ENDPOINT if endpoint.startswith(INTERNAL) else items.ENDPOINT
+                    items.INTERNAL_ENDPOINT
+                    if endpoint.startswith(INTERNAL_PREFIX)
+                    else items.ENDPOINT
                 )
                 pull = partial(self._pull_items, source, peer, id, False)
                 peer.on_sent[id] = partial(streams.results.connect, pull, end_call)

@@ -48,7 +48,7 @@ from microos.errors import (
 )
 from microos.rpc.arrivals import ReassemblyTotal
 from microos.rpc.core import RpcConnection
-from microos.rpc.effects import NOTHING, CallArrived, CallCancelled, CallFailed, CallSent, Event
+from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, CallSent, Event
 from microos.rpc.messages import (
     DEPTH_SHIFT,
     ResponseFrame,
@@ -371,7 +371,7 @@ class CallDriver:
         try:
             while True:
                 effects = connection.take()
-                if effects is NOTHING:
+                if effects is NO_EFFECTS:
                     if (connection.is_blocked or peer.deferred) and self._resume(peer):
                         continue
                     break

@@ -44,14 +44,14 @@ from microos.errors import (
     UncertainError,
 )
 from microos.rpc.failure import error_to_frame, frame_to_error
-from microos.rpc.messages import ITEMS, Count, FailureFrame, Id, ResponseFrame
+from microos.rpc.messages import ITEMS_PREFIX, Count, FailureFrame, Id, ResponseFrame
 
 T = TypeVar("T")
 
-ENDPOINT = ITEMS
+ENDPOINT = ITEMS_PREFIX
 """The endpoint on every node that responds to a `PullRequest` with an `ItemBatch`."""
 
-INTERNAL_ENDPOINT = f"{ITEMS}.internal"
+INTERNAL_ENDPOINT = f"{ITEMS_PREFIX}.internal"
 """The equivalent for internal streams, which gives them a separate concurrency lane."""
 
 PULL_TIMEOUT = Backoff(10.0, 320.0)
