@@ -19,7 +19,7 @@ from collections.abc import Iterator
 import trio
 
 from microos._cluster.access_control import AccessControl
-from microos._cluster.admission.admission import Admission
+from microos._cluster.admission.admission import AdmissionController
 from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.consensus.group import RaftStatus
 from microos._cluster.consensus.leader_watch import LeaderWatch
@@ -87,7 +87,7 @@ class Kernel:
         self.admission = None
         """Admits and revokes members, if the cluster uses join tokens."""
         if keys is not None:
-            self.admission = Admission(
+            self.admission = AdmissionController(
                 local, keys, self.access, transport, members, log, self.reencryption
             )
 

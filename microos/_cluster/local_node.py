@@ -46,7 +46,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
         return self.files.identity.cluster
 
     @property
-    def only_follows(self) -> bool:
+    def never_holds_log(self) -> bool:
         """Whether this node never joins the Raft group."""
         return self.settings.client or self.settings.raft.observer
 

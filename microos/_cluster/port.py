@@ -8,7 +8,7 @@ from microos._base.types import Address
 from microos._net.network import Network, StreamListener, UdpSocket
 from microos.errors import UnavailableError
 
-TRIES = 16
+BIND_ATTEMPTS = 16
 """How many ephemeral ports to try before giving up on finding one free for both protocols."""
 
 
@@ -18,7 +18,7 @@ async def bind(network: Network, address: Address) -> tuple[StreamListener, UdpS
     Raises:
         UnavailableError: If the port is in use, or the address doesn't belong to this host.
     """
-    for left in reversed(range(TRIES)):
+    for left in reversed(range(BIND_ATTEMPTS)):
         try:
             listener = await network.listen(address)
             try:

@@ -74,7 +74,7 @@ class NodeReadiness:
         return self._log.group.storage if self._log.group is not None else "ok"
 
     @property
-    def finds_nobody(self) -> bool:
+    def seeds_exhausted(self) -> bool:
         """Whether none of the seeds has led to another member."""
         missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
@@ -118,7 +118,7 @@ class NodeReadiness:
         problems = self._seed_problems()
         if isinstance(group, ClientGroup) and group.problem and not is_ready:
             problems.append(group.problem)
-        if group is None or (local.only_follows and not is_ready):
+        if group is None or (local.never_holds_log and not is_ready):
             waiting = self._finder.seeds.waiting(local.address, seeds_ok=not problems)
             return f"no cluster yet: {'; '.join([*problems, waiting])}"
         if not is_ready and local.files.quarantined:

@@ -24,8 +24,8 @@ from microos._net.diagnostics import (
     DialFailed,
     DuplicateNodeId,
     ForeignTraffic,
+    LinkDiagnostic,
     LinkLost,
-    LinkNote,
     LinkUp,
 )
 from microos._net.handshake import Hello
@@ -37,7 +37,7 @@ from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
 
-COPY_EXIT_DELAY = 0.2
+DUPLICATE_EXIT_DELAY = 0.2
 """Seconds that a duplicate process keeps running, so that the original receives its `Hello`."""
 
 OTHER_CLUSTERS_MAX = 16
@@ -92,7 +92,7 @@ class NodeTransport:
             address_of=lambda node_id: self.gossip.address_of(node_id),
             on_frame=self._frame,
             on_calls=self.calls.receive,
-            on_note=self._link_note,
+            on_note=self._on_link_diagnostic,
             on_error=self._telemetry.internal_error,
             admit=self._admit,
             tls_factory=self._create_tls(),
@@ -116,7 +116,7 @@ class NodeTransport:
 
     def _create_gossip(self) -> GossipDriver:
         local, settings = self._local, self._local.settings
-        labels = {CLIENT if settings.client else OBSERVER: ""} if local.only_follows else {}
+        labels = {CLIENT if settings.client else OBSERVER: ""} if local.never_holds_log else {}
         return GossipDriver(
             runtime=local.runtime,
             core=Gossip(
@@ -133,7 +133,7 @@ class NodeTransport:
             udp=local.udp,
             links=self.links,
             keyring=self._keyring,
-            on_note=self._gossip_note,
+            on_note=self._on_gossip_diagnostic,
             on_error=self._telemetry.internal_error,
         )
 
@@ -169,7 +169,7 @@ class NodeTransport:
             objection := self._keys.rejection_reason(hello, certified_key)
         ):
             self._counters[f"admission.{objection}"] += 1
-            self.links.note_foreign(hello.address, objection)
+            self.links.report_foreign(hello.address, objection)
             return objection
         ours, theirs = self._local.cluster_id, hello.cluster
         if not ours or not theirs or theirs == ours:
@@ -198,7 +198,7 @@ class NodeTransport:
         else:
             self._counters["frames.too_early"] += 1
 
-    def _link_note(self, note: LinkNote) -> None:
+    def _on_link_diagnostic(self, note: LinkDiagnostic) -> None:
         match note:
             case LinkUp():
                 self.calls.link_up(note.node_id, note.boot, note.service)
@@ -209,12 +209,12 @@ class NodeTransport:
                 self.calls.dial_failed(note.node_id, note.outcome)
             case DuplicateNodeId() if note.is_older and not self._is_copy:
                 self._is_copy = True
-                self._tasks.spawn(lambda: self._exit_as_copy(note.address))
+                self._tasks.spawn(lambda: self._exit_as_duplicate(note.address))
             case ForeignTraffic():
                 self._counters["links.foreign"] += 1
         self._telemetry.note("links", note)
 
-    def _gossip_note(self, note: object) -> None:
+    def _on_gossip_diagnostic(self, note: object) -> None:
         match note:
             case MemberDied():
                 self.calls.died(note.node_id)
@@ -222,9 +222,9 @@ class NodeTransport:
                 self.links.reset_backoff(note.node_id)
         self._telemetry.note("gossip", note)
 
-    async def _exit_as_copy(self, original: Address) -> None:
+    async def _exit_as_duplicate(self, original: Address) -> None:
         """Stop this process without leaving, because the node itself lives on elsewhere."""
-        await self._clock.sleep_until(self._clock.now() + COPY_EXIT_DELAY)
+        await self._clock.sleep_until(self._clock.now() + DUPLICATE_EXIT_DELAY)
         raise StorageError(
             f"the process at {original} has the same node ID and started earlier, so this process "
             "is exiting; its data directory is probably a copy, so use an empty one",

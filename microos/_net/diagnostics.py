@@ -64,7 +64,7 @@ class FilesExhausted(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "files_exhausted")
 
 
-LinkNote = LinkUp | LinkLost | DialFailed | DuplicateNodeId | ForeignTraffic | FilesExhausted
+LinkDiagnostic = LinkUp | LinkLost | DialFailed | DuplicateNodeId | ForeignTraffic | FilesExhausted
 
 
 class DialResult(msgspec.Struct, frozen=True):

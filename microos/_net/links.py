@@ -35,8 +35,8 @@ from microos._net.diagnostics import (
     DuplicateNodeId,
     FilesExhausted,
     ForeignTraffic,
+    LinkDiagnostic,
     LinkLost,
-    LinkNote,
     LinkUp,
 )
 from microos._net.handshake import (
@@ -119,7 +119,7 @@ class LinkManager:
     address_of: Callable[[NodeId], Address | None]
     on_frame: Callable[[Channel, NodeId, BootId, bytes], None]
     on_calls: Callable[[NodeId, BootId, list[bytes]], None]
-    on_note: Callable[[LinkNote], None]
+    on_note: Callable[[LinkDiagnostic], None]
     on_error: Callable[[str, Exception], None]
     on_control: Callable[[ByteStream], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
@@ -318,7 +318,7 @@ class LinkManager:
                 return
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    self._note_exhausted()
+                    self._report_exhausted()
                     if self._handshakes:
                         self._drop_handshake()  # Free a descriptor for the next connection.
                         continue
@@ -726,9 +726,9 @@ class LinkManager:
     def _foreign(self, source: Address, what: str) -> None:
         """Count foreign traffic, and report it at most once a minute per source."""
         self.counters[f"links.{what}"] += 1
-        self.note_foreign(source, what)
+        self.report_foreign(source, what)
 
-    def note_foreign(self, source: Address, what: str) -> None:
+    def report_foreign(self, source: Address, what: str) -> None:
         """Report foreign traffic, including datagrams, subject to the rate and source limits."""
         now = self.clock.now()
         self._sources = {host: end for host, end in self._sources.items() if now < end}
@@ -737,7 +737,7 @@ class LinkManager:
         self._sources[source.host] = now + FOREIGN_INTERVAL
         self.on_note(ForeignTraffic(source, what))
 
-    def _note_exhausted(self) -> None:
+    def _report_exhausted(self) -> None:
         """Count and occasionally report a connection rejected to save file descriptors."""
         self.counters["links.refused"] += 1
         now = self.clock.now()

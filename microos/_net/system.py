@@ -41,7 +41,7 @@ EXHAUSTED_BACKOFF = 0.1
 """Seconds to wait before the next accept when the kernel is out of buffers."""
 
 _EXHAUSTED = (errno.ENOBUFS, errno.ENOMEM)
-_RAISED = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
+_PROPAGATED_ERRNOS = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
 """The errors that `accept` propagates: an invalid listener, or too many open files."""
 
 ROOT = 0
@@ -203,7 +203,7 @@ class SystemListener:
                 await trio.lowlevel.wait_readable(self._sock)
                 continue
             except OSError as error:
-                if error.errno in _RAISED:
+                if error.errno in _PROPAGATED_ERRNOS:
                     raise
                 # On Linux, accept also returns pending errors of the new connection; see accept(2).
                 await trio.sleep(EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0)

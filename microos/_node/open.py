@@ -34,7 +34,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.runtime import Runtime, system
 from microos._cluster.workers.sharing import DirectorySharing
-from microos._cluster.workers.siblings import Siblings
+from microos._cluster.workers.siblings import SiblingRegistry
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
 from microos._node.node import MakeAdapter, Node, in_own_loop
@@ -276,7 +276,9 @@ async def _enter_directory(
     siblings, disk = None, None
     # Each node needs its own join token, so such workers can't share a directory.
     if may_share and not settings.client and not settings._uses_tokens:
-        siblings, disk = await Siblings.enter(settings, [service.name for service in services])
+        siblings, disk = await SiblingRegistry.enter(
+            settings, [service.name for service in services]
+        )
     elif settings.data_dir is not None:
         disk = await SystemDisk.acquire(settings.data_dir)
 
@@ -352,7 +354,7 @@ async def _join(node: Node) -> None:
     kernel, clock = node._kernel, node._kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
     while not (
-        kernel.readiness.is_ready or kernel.readiness.finds_nobody or clock.now() > deadline
+        kernel.readiness.is_ready or kernel.readiness.seeds_exhausted or clock.now() > deadline
     ):
         await clock.sleep_until(clock.now() + JOIN_POLL_INTERVAL)
 

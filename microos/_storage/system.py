@@ -82,7 +82,7 @@ class SystemDisk:
         return SystemDisk(thread, *opened)
 
     async def open(self, name: str, *, create: bool = False) -> SystemFile:
-        return SystemFile(self, await self._run(partial(self._open_here, name, create)))
+        return SystemFile(self, await self._run(partial(self._open_blocking, name, create)))
 
     async def rename(self, old: str, new: str) -> None:
         rename = partial(os.rename, src_dir_fd=self._directory, dst_dir_fd=self._directory)
@@ -116,7 +116,7 @@ class SystemDisk:
             return
         self._closed = True
         # Queue the job before waiting, so that the disk is closed even if we are cancelled.
-        job = self._thread.begin(self._close_here)
+        job = self._thread.begin(self._close_blocking)
         self._thread.stop()
         await job.wait()
 
@@ -127,18 +127,18 @@ class SystemDisk:
 
     # These run on the I/O thread.
 
-    def _open_here(self, name: str, create: bool) -> int:
+    def _open_blocking(self, name: str, create: bool) -> int:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         descriptor = os.open(_file_name(name), flags, 0o600, dir_fd=self._directory)
         self._open[descriptor] = None
         return descriptor
 
-    def _close_file_here(self, descriptor: int) -> None:
+    def _close_file_blocking(self, descriptor: int) -> None:
         if descriptor in self._open:
             del self._open[descriptor]
             os.close(descriptor)
 
-    def _close_here(self) -> None:
+    def _close_blocking(self) -> None:
         for descriptor in [*self._open, self._directory, self._lock]:
             with suppress(OSError):
                 os.close(descriptor)
@@ -172,7 +172,7 @@ class SystemFile:
         if self._closed or self._disk._closed:
             return
         self._closed = True
-        work = partial(self._disk._close_file_here, self._descriptor)
+        work = partial(self._disk._close_file_blocking, self._descriptor)
         await self._disk._thread.begin(work).wait()
 
     async def _run(self, work: Callable[[], T]) -> T:

@@ -380,7 +380,7 @@ class WriteAheadLog:
         """
         name = segment_name(tail.sequence)
         if tail.used > tail.end:
-            await self._save_broken(tail.sequence, data[: tail.used])
+            await self._save_torn_tail(tail.sequence, data[: tail.used])
             try:
                 file = await write_temporary(self._disk, name, [data[: tail.end]], tail.size)
             except OSError as error:
@@ -395,7 +395,7 @@ class WriteAheadLog:
         await file.write(rewritten, tail.last_start, sync=True)
         return file
 
-    async def _save_broken(self, sequence: int, data: bytes) -> None:
+    async def _save_torn_tail(self, sequence: int, data: bytes) -> None:
         """Save a copy of the discarded bytes for debugging, if there is space."""
         with suppress(OSError):
             file = await self._disk.open(f"{PREFIX}{sequence:016x}{BROKEN}", create=True)

@@ -11,7 +11,7 @@ import msgspec
 
 from microos._base.arguments import require_count, require_seconds
 from microos._base.handle import Handle, any_thread
-from microos._cluster.admission.admission import Admission
+from microos._cluster.admission.admission import AdmissionController
 from microos._cluster.kernel import Kernel
 from microos._security.keyring import format_key
 from microos.auth._accounts import require_list
@@ -150,7 +150,7 @@ class ClusterCredentials(Handle):
             for member in admission.keys.members.values()
         )
 
-    def _admission(self) -> Admission:
+    def _admission(self) -> AdmissionController:
         if self._kernel.admission is None:
             raise RejectedError(
                 "this cluster does not use join tokens; start the first node of a new one with "

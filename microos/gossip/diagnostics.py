@@ -166,7 +166,7 @@ class GossipDropped(msgspec.Struct, frozen=True, gc=False):
     kind: str
 
 
-Note = (
+GossipDiagnostic = (
     MemberJoined
     | MemberUpdated
     | MemberMoved

@@ -22,7 +22,7 @@ from microos._base.hashing import u64
 from microos._base.types import NodeId
 
 BUCKETS = 16
-REPAIRED_QUIET = 30.0
+REPAIR_COOLDOWN = 30.0
 """Seconds after a repair during which the same pair of digests doesn't trigger another."""
 
 PAIRS_MAX = 64
@@ -86,7 +86,7 @@ class RepairScheduler:
         if now - self._differs_since < self._tick:
             return False
         pair = (min(ours, theirs), max(ours, theirs))
-        if now - self._pairs.get(pair, float("-inf")) < REPAIRED_QUIET or not self.start(now):
+        if now - self._pairs.get(pair, float("-inf")) < REPAIR_COOLDOWN or not self.start(now):
             return False
         self._pairs.pop(pair, None)
         self._pairs[pair] = now

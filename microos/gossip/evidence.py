@@ -18,10 +18,10 @@ import msgspec
 
 from microos._base.types import BootId
 
-SPACING = 0.05
+REFUSAL_SPACING = 0.05
 """Minimum seconds between two refused connections for both to count."""
 
-RETRIES = (0.05, 0.15)
+REDIAL_DELAYS = (0.05, 0.15)
 """Seconds to wait before redialing after the first and second timeout."""
 
 
@@ -41,14 +41,14 @@ class FailureEvidence(msgspec.Struct):
     def refused(self, now: float) -> bool:
         """Count a refused connection, and return whether there is enough evidence to accuse."""
         # The second dial is due exactly SPACING after the first, so allow for rounding.
-        if now - self.last >= SPACING * 0.999:
+        if now - self.last >= REFUSAL_SPACING * 0.999:
             self.refused_count += 1
             self.last = now
         return self.refused_count >= self.needed
 
     def timed_out(self) -> float | None:
         """Count a timeout, and return the seconds until the next dial, or None to give up."""
-        if self.timeouts == len(RETRIES):
+        if self.timeouts == len(REDIAL_DELAYS):
             return None
         self.timeouts += 1
-        return RETRIES[self.timeouts - 1]
+        return REDIAL_DELAYS[self.timeouts - 1]

@@ -11,7 +11,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId
 from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, BroadcastQueue, pack
-from microos.gossip.diagnostics import Note
+from microos.gossip.diagnostics import GossipDiagnostic
 from microos.gossip.members import MemberFile
 from microos.gossip.messages import DatagramMessage, LinkMessage
 
@@ -36,7 +36,7 @@ class GossipEffects(msgspec.Struct, frozen=True):
     streams: tuple[tuple[NodeId, LinkMessage], ...]
     """Messages to send over links. The driver dials a node if it has no link to it."""
     dials: tuple[DialRequest, ...]
-    notes: tuple[Note, ...]
+    notes: tuple[GossipDiagnostic, ...]
 
 
 class GossipOutbox:
@@ -49,7 +49,7 @@ class GossipOutbox:
         self._packets: list[tuple[Address, bytes]] = []
         self._streams: list[tuple[NodeId, LinkMessage]] = []
         self._dials: list[DialRequest] = []
-        self._notes: list[Note] = []
+        self._notes: list[GossipDiagnostic] = []
         self.persist: MemberFile | None = None
 
     def send(self, to: Address, message: DatagramMessage) -> None:
@@ -69,7 +69,7 @@ class GossipOutbox:
         """Request a connection."""
         self._dials.append(dial)
 
-    def note(self, note: Note) -> None:
+    def note(self, note: GossipDiagnostic) -> None:
         """Emit a diagnostic event."""
         self._notes.append(note)
 

@@ -411,7 +411,7 @@ class Prober:
         if investigation is None:
             return
         if not investigation.refused(now):
-            self._state.timers.set(("evidence_dial", entry.node_id), now + evidence.SPACING)
+            self._state.timers.set(("evidence_dial", entry.node_id), now + evidence.REFUSAL_SPACING)
             return
         self.drop_evidence(entry.node_id)
         if self._state.may_accuse(now):

@@ -195,26 +195,26 @@ class DurableStore:
         """Return the entries of keys, waiting up to `wait` seconds for each response."""
         entries: list[bytes | None] = []
         while rest := names[len(entries) : len(entries) + limits.KV_BULK_KEYS]:
-            response = await self._reads.ask(DurableGet(rest), self._clock.now() + wait)
+            response = await self._reads.query(DurableGet(rest), self._clock.now() + wait)
             entries += response.entries[: len(rest)]
         return entries
 
     async def scan(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
         """Return the next `limits.KV_BULK_KEYS` names, or all that remain."""
-        return (await self._reads.ask(DurableScan(prefix, after), deadline)).names
+        return (await self._reads.query(DurableScan(prefix, after), deadline)).names
 
     async def usage(self, deadline: float) -> DurableUsage:
-        return (await self._reads.ask(GetDurableUsage(), deadline)).usage
+        return (await self._reads.query(GetDurableUsage(), deadline)).usage
 
     async def begin_update(self, name: bytes, deadline: float) -> bytes | None:
         """Wait for earlier updates of a key to finish, and return its entry."""
-        return await self._updates.ask(name, deadline, prefer=self._kernel.log.leader)
+        return await self._updates.query(name, deadline, prefer=self._kernel.log.leader)
 
     async def end_update(self, name: bytes) -> None:
         """End an update that wrote nothing, so that the next one can start."""
         with suppress(MicroosError):  # The turn also times out by itself.
             deadline = self._clock.now() + UPDATE_HOLD
-            await self._reads.ask(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
+            await self._reads.query(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
 
     async def submit(
         self, command: DurableWrite | DurableTick, deadline: float
@@ -284,7 +284,7 @@ class DurableStore:
         try:
             while self._watchers:
                 try:
-                    changes = await self._polls.ask(revision, self._clock.now() + 3 * POLL_WAIT)
+                    changes = await self._polls.query(revision, self._clock.now() + 3 * POLL_WAIT)
                 except MicroosError:
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                     continue

@@ -404,7 +404,7 @@ class Raft:
             self.leadership.check(self.configuration)
         assert all(node_id != self.id for node_id, _ in self._out.messages)
 
-    def _note(self, note: diagnostics.Note) -> None:
+    def _note(self, note: diagnostics.RaftDiagnostic) -> None:
         self._out.notes.append(note)
 
     # Terms.

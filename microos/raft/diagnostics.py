@@ -125,7 +125,7 @@ class LateWake(msgspec.Struct, frozen=True):
     by: float
 
 
-Note: TypeAlias = (
+RaftDiagnostic: TypeAlias = (
     BecameFollower
     | BecamePreCandidate
     | BecameCandidate

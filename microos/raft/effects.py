@@ -5,7 +5,7 @@ from typing import TypeAlias
 import msgspec
 
 from microos._base.types import Index, NodeId, Term
-from microos.raft.diagnostics import Note
+from microos.raft.diagnostics import RaftDiagnostic
 from microos.raft.entry import (
     BatchPersisted,
     EntriesApplied,
@@ -39,7 +39,7 @@ class RaftEffects(msgspec.Struct):
     reads: list[ReadReady] = []
     dropped: list[int] = []
     """Contexts of reads that were dropped and must be retried with a new context."""
-    notes: list[Note] = []
+    notes: list[RaftDiagnostic] = []
 
     def send(self, node_id: NodeId, message: Message) -> None:
         self.messages.append((node_id, message))

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft import configuration as configurations
-from microos.raft.diagnostics import Note
+from microos.raft.diagnostics import RaftDiagnostic
 from microos.raft.effects import ProposalAppended, ProposalDropped, ProposalRejected
 from microos.raft.entry import Configuration, ConfigurationChange, EntryKind, RaftEntry
 from microos.raft.log import RaftLog
@@ -36,7 +36,7 @@ class Leadership:
         *,
         term: Term,
         settings: RaftSettings,
-        note: Callable[[Note], None],
+        note: Callable[[RaftDiagnostic], None],
         now: float,
     ) -> None:
         self._id = id

@@ -20,7 +20,7 @@ from enum import Enum
 from microos._base.types import NodeId
 from microos.raft.entry import Configuration
 
-EVERYTHING = 1 << 62
+EMPTY_QUORUM_INDEX = 1 << 62
 """The quorum index of an empty voter set."""
 
 
@@ -63,7 +63,7 @@ def quorum_index(voters: Sequence[NodeId], values: Mapping[NodeId, int]) -> int:
         O(v log v) for at most seven voters.
     """
     if not voters:
-        return EVERYTHING
+        return EMPTY_QUORUM_INDEX
     ordered = sorted((values.get(voter, 0) for voter in voters), reverse=True)
     return ordered[majority(len(voters)) - 1]
 

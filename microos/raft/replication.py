@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 from microos._base.types import Index, NodeId, Term
 from microos.raft.configuration import voters
-from microos.raft.diagnostics import FollowerProbeStarted, Note, SnapshotStarted
+from microos.raft.diagnostics import FollowerProbeStarted, RaftDiagnostic, SnapshotStarted
 from microos.raft.entry import Configuration, RaftEntry
 from microos.raft.log import RaftLog, entry_size
 from microos.raft.messages import AppendRequest, AppendResponse, InstallSnapshot
@@ -48,7 +48,7 @@ class LogReplication:
         *,
         term: Term,
         settings: RaftSettings,
-        note: Callable[[Note], None],
+        note: Callable[[RaftDiagnostic], None],
     ) -> None:
         self._id = id
         self._log = log

@@ -244,7 +244,7 @@ class CallDispatcher:
                     )
                 return await self._attempt(call, body, endpoint, retry_state, attempt)
             except MicroosError as error:
-                if call._streams is not None and call._streams.have_begun:
+                if call._streams is not None and call._streams.have_started:
                     raise retry_state.final_error(error)  # noqa: B904
                 if not has_new_token and self._access.is_token_rejection(call.endpoint, error):
                     token = await self._access.renewed(call._token, deadline)
@@ -413,7 +413,7 @@ def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: Retr
     assert call._streams is not None
     assert call.instance is not None
     others = (c.node_id != call.instance.node for c in endpoint.selected(call._only))
-    return retry_state.has_spare_attempt and not call._streams.have_begun and any(others)
+    return retry_state.has_spare_attempt and not call._streams.have_started and any(others)
 
 
 def _record_failure(
@@ -422,7 +422,7 @@ def _record_failure(
     """Record a failed attempt and return the error to raise."""
     streams = call._streams
     if isinstance(error, MicroosError):
-        if streams is None or not streams.have_begun:
+        if streams is None or not streams.have_started:
             attempt.failed(error, now)
         if isinstance(error, UncertainError) and error._load is None:
             return _no_response_error(call, call.deadline - attempt.since, error)

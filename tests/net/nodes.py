@@ -10,7 +10,7 @@ import trio
 from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
-from microos._net.diagnostics import ForeignTraffic, LinkLost, LinkNote, LinkUp
+from microos._net.diagnostics import ForeignTraffic, LinkDiagnostic, LinkLost, LinkUp
 from microos._net.handshake import Hello
 from microos._net.link import PeerLink
 from microos._net.links import LinkManager
@@ -43,7 +43,7 @@ class Node:
         self.label = label
         self.address = Address("127.0.0.1", 0)
         self.frames: list[tuple[Channel, NodeId, BootId, bytes]] = []
-        self.notes: list[LinkNote] = []
+        self.notes: list[LinkDiagnostic] = []
         self.refuse = ""
         self.on_frame: Callable[[bytes], None] = lambda body: None
         self.on_control: Callable[[ByteStream], Awaitable[None]] | None = None

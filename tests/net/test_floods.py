@@ -61,7 +61,7 @@ async def test_foreign_data_from_many_addresses_is_reported_a_few_times(
 
     for minute in (1, 2):
         for number in range(5000):
-            node.links.note_foreign(Address(f"10.1.{number >> 8}.{number & 255}", 7), "forged")
+            node.links.report_foreign(Address(f"10.1.{number >> 8}.{number & 255}", 7), "forged")
         assert len(node.foreign) == minute * SOURCES_MAX
         await trio.sleep(FOREIGN_INTERVAL)
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft.core import Raft
-from microos.raft.diagnostics import BecameLeader, Note
+from microos.raft.diagnostics import BecameLeader, RaftDiagnostic
 from microos.raft.effects import ProposalAppended, RaftEffects, ReadReady
 from microos.raft.election import ElectionRole
 from microos.raft.entry import (
@@ -156,7 +156,7 @@ class Member:
         self.machine: list[bytes] = []
         self.reads: list[ReadReady] = []
         self.dropped: list[int] = []
-        self.notes: list[Note] = []
+        self.notes: list[RaftDiagnostic] = []
         self.slow = False
         """Whether `settle` leaves its batches unwritten."""
 
@@ -475,7 +475,7 @@ class Network:
         assert self.applied.setdefault(entry.index, entry) == entry, "a committed entry changed"
         assert member.memory_disk.last_index >= entry.index, "entry applied before it was durable"
 
-    def _check_notes(self, member: Member, notes: Iterable[Note]) -> None:
+    def _check_notes(self, member: Member, notes: Iterable[RaftDiagnostic]) -> None:
         current = member.core.term
         assert current >= self.terms.get(member.id, 0), "a term decreased"
         if member.memory_disk.hard_state.term == current:

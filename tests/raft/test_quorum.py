@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from microos._base.types import NodeId
 from microos.raft.entry import Configuration
 from microos.raft.quorum import (
-    EVERYTHING,
+    EMPTY_QUORUM_INDEX,
     VoteResult,
     failure_tolerance,
     joint_quorum_index,
@@ -34,7 +34,7 @@ def test_any_two_majorities_overlap() -> None:
 
 def test_an_empty_set_of_voters_agrees_to_everything() -> None:
     assert vote_result((), {}) is VoteResult.WON
-    assert quorum_index((), {}) == EVERYTHING
+    assert quorum_index((), {}) == EMPTY_QUORUM_INDEX
 
 
 @given(voters=names, votes=votes)

@@ -74,7 +74,7 @@ from microos.errors import (
 )
 from microos.gossip.members import MemberState
 
-KEY_LIFETIME = 24 * 3600.0
+KEY_ROTATION_INTERVAL = 24 * 3600.0
 """Seconds after which the traffic key is rotated."""
 
 
@@ -98,7 +98,7 @@ class RevocationApplied(msgspec.Struct, frozen=True):
     name: str
 
 
-class Admission:
+class AdmissionController:
     """Maintains the member registry, and admits machines on behalf of the cluster."""
 
     def __init__(
@@ -134,7 +134,7 @@ class Admission:
     @property
     def valid_until(self) -> float:
         """The Unix time by which all members' current certificates expire."""
-        return self.registry.key_time + KEY_LIFETIME
+        return self.registry.key_time + KEY_ROTATION_INTERVAL
 
     def on_event(self, event: object) -> None:
         """React to a registry change by adopting any new keys and disconnecting revoked members."""
@@ -330,11 +330,11 @@ class Admission:
                     await self._log.execute(
                         MemberRegistry, RemoveMembers(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
                     )
-                elif not (had_leader or self._hears_leader()):
+                elif not (had_leader or self._has_leader_contact()):
                     await self._fetch_keys()
             except (MicroosError, OSError):
                 self._runtime.counters["admission.failures"] += 1
-            had_leader = self._hears_leader()
+            had_leader = self._has_leader_contact()
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
                 self.keys.admission_error = (
@@ -348,7 +348,7 @@ class Admission:
         alive = [v for v in voters if v in views and views[v].state == "alive" and v in nodes]
         return 2 * len(alive) > len(voters)
 
-    def _hears_leader(self) -> bool:
+    def _has_leader_contact(self) -> bool:
         # `leader` stays set for a while, even if the leader no longer accepts this node's key.
         log = self._log
         return (
@@ -378,7 +378,7 @@ class Admission:
 
     def _is_key_old(self) -> bool:
         # A node with a wrong clock may have dated the key in the future.
-        return abs(self._clock.wall() - self.registry.key_time) > KEY_LIFETIME
+        return abs(self._clock.wall() - self.registry.key_time) > KEY_ROTATION_INTERVAL
 
     async def _save(self) -> None:
         """Save the keys. If that fails, perhaps because the disk is full, `run` retries."""

@@ -35,9 +35,9 @@ class CallerStreams(msgspec.Struct, frozen=True):
         )
 
     @property
-    def have_begun(self) -> bool:
+    def have_started(self) -> bool:
         """Whether an item has been sent in either direction, which rules out a retry."""
-        return any(end is not None and end.has_begun for end in (self.arguments, self.results))
+        return any(end is not None and end.has_started for end in (self.arguments, self.results))
 
 
 class OutcomeWaiter:

@@ -59,7 +59,7 @@ PULL_TIMEOUT = Backoff(10.0, 320.0)
 doubles each time, because a large item may need longer on a slow link.
 """
 
-RETRY = 0.05
+RETRY_DELAY = 0.05
 """Seconds before a consumer retries a failed pull request."""
 
 
@@ -114,7 +114,7 @@ class ItemSender:
         self._all_arrived = trio.Event()
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether an item has been sent."""
         return bool(self._position or self._sent)
 
@@ -268,7 +268,7 @@ class ItemReceiver(Handle, Generic[T]):
         """When the reader's progress in `_seen` was first observed, for the idle timeout."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether an item has arrived."""
         return self._batch is not None or self._position > 0
 
@@ -406,7 +406,9 @@ class ItemReceiver(Handle, Generic[T]):
         elif self._pull is not None:
             if outcome.reason == "deadline":
                 self._timeouts += 1
-            self._cancel_request = self._clock.call_at(self._clock.now() + RETRY, self._request)
+            self._cancel_request = self._clock.call_at(
+                self._clock.now() + RETRY_DELAY, self._request
+            )
 
     def _check_progress(self) -> None:
         """Enforce the idle timeout, rescheduling this check while the main call is in flight."""

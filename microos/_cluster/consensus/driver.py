@@ -44,7 +44,7 @@ from microos.errors import (
 )
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.diagnostics import BecameLeader, LeaderChanged, Note
+from microos.raft.diagnostics import BecameLeader, LeaderChanged, RaftDiagnostic
 from microos.raft.effects import RaftEffects
 from microos.raft.entry import (
     BatchPersisted,
@@ -103,7 +103,7 @@ class RaftDriver:
         send: Callable[[NodeId, Channel, bytes], bool],
         send_snapshot: Callable[[NodeId, InstallSnapshot], Awaitable[bool]],
         on_event: Callable[[int, object], None],
-        on_note: Callable[[Note], None],
+        on_note: Callable[[RaftDiagnostic], None],
         explain_unavailability: Callable[[NodeId | None, Configuration], str],
     ) -> None:
         self._runtime = runtime

@@ -25,7 +25,7 @@ from microos._cluster.consensus.majority import explain_unavailability
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SessionManager
 from microos._cluster.consensus.snapshots import SnapshotTransfers
-from microos._cluster.consensus.storage import RaftStorage, Storage
+from microos._cluster.consensus.storage import RaftStorage, StorageStatus
 from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.local_node import LocalNode
 from microos._cluster.statistics import QueueStatistics
@@ -33,7 +33,12 @@ from microos._security.access import AccessDenied
 from microos.errors import NoQuorumError
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.diagnostics import BecameLeader, ConfigurationChanged, LeaderChanged, Note
+from microos.raft.diagnostics import (
+    BecameLeader,
+    ConfigurationChanged,
+    LeaderChanged,
+    RaftDiagnostic,
+)
 from microos.raft.entry import Configuration
 
 
@@ -158,7 +163,7 @@ class MemberGroup:
         return self._requests.leader
 
     @property
-    def storage(self) -> Storage:
+    def storage(self) -> StorageStatus:
         """Whether this node's disk is writable, full or failed."""
         return self.consensus.storage.status
 
@@ -197,7 +202,7 @@ class MemberGroup:
         yield self._reads.statistics()
         yield from self.snapshots.queues()
 
-    def _on_diagnostic(self, note: Note) -> None:
+    def _on_diagnostic(self, note: RaftDiagnostic) -> None:
         if isinstance(note, BecameLeader):
             self.sessions.expiry.lead(note.term)
         if isinstance(note, BecameLeader | LeaderChanged):
@@ -206,7 +211,7 @@ class MemberGroup:
         if self._caught_up.is_set() or not isinstance(note, ConfigurationChanged):
             self._parts.telemetry.note("raft", note)
 
-    def _storage_changed(self, storage: Storage) -> None:
+    def _storage_changed(self, storage: StorageStatus) -> None:
         parts = self._parts
         parts.members.adverts.set_writable(storage == "ok")
         if storage == "full":

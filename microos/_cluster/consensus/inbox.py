@@ -24,7 +24,7 @@ from microos.raft.messages import (
     unpack_epoch,
 )
 
-NOBODY = NodeId("")
+LOCAL_SENDER = NodeId("")
 """The sender of local events."""
 
 
@@ -68,7 +68,7 @@ class RaftInbox:
         else:
             self.post(message, sender)
 
-    def deliver(self, item: Event, sender: NodeId = NOBODY) -> None:
+    def deliver(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
         """Pass an event straight to the core if possible, taking a turn only if necessary."""
         if self._queue or self._storage.status == "failed":
             self.post(item, sender)
@@ -77,7 +77,7 @@ class RaftInbox:
         if self._raft.has_effects:
             self._schedule_turn()
 
-    def post(self, item: Event, sender: NodeId = NOBODY) -> None:
+    def post(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
         """Queue an event for the next turn. Raft resends messages that a full inbox drops."""
         if sender and len(self._queue) >= limits.INBOX:
             self._drops += 1

@@ -63,7 +63,7 @@ from microos.raft.composite import CompositeMachine
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import CLUSTER_VERSION
 
-RETRY = 0.1
+RETRY_DELAY = 0.1
 """Seconds to wait before retrying with another member."""
 
 PROBE_INTERVAL = 2.0
@@ -72,13 +72,13 @@ PROBE_INTERVAL = 2.0
 STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
 """Within this many seconds of a commit, a client either has the change or knows it is stale."""
 
-AVOID = 30.0
+FAILED_MEMBER_BACKOFF = 30.0
 """Seconds for which a client avoids a member after a failure."""
 
 CLUSTER_TIMEOUT = 10.0
 """Seconds without a usable member after which a client also accepts members of other clusters."""
 
-LOG_RETRY = 10.0
+LOG_RETRY_DELAY = 10.0
 """Seconds before an observer with a full disk retries creating its log. Each attempt transfers a
 full snapshot.
 """
@@ -108,7 +108,9 @@ class ClientGroup:
         begin_log: Callable[[FeedSnapshotChunk, list[bytes]], Awaitable[bool]] | None = None,
     ) -> None:
         self._clock = parts.local.runtime.clock
-        self._chooser = MemberChooser(self._clock, parts.local.runtime.random("client"), AVOID)
+        self._chooser = MemberChooser(
+            self._clock, parts.local.runtime.random("client"), FAILED_MEMBER_BACKOFF
+        )
         self._settings = parts.local.settings
         self._node = parts.local.node_id
         self._calls = parts.transport.calls
@@ -180,8 +182,8 @@ class ClientGroup:
                     snapshot, self._full_snapshot = self._full_snapshot, None
                     if await self._begin_log(*snapshot):
                         break
-                    self._log_after = self._clock.now() + LOG_RETRY
-                await self._clock.sleep_until(self._clock.now() + RETRY)
+                    self._log_after = self._clock.now() + LOG_RETRY_DELAY
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             nursery.cancel_scope.cancel()
 
     @property
@@ -375,11 +377,11 @@ class ClientGroup:
                     following.cancel()  # This member's disk is full, so follow another one.
                 elif not is_sent:  # Otherwise the earlier attempt may still commit.
                     raise
-            if self._clock.now() + RETRY >= deadline or self._has_ended:
+            if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                 if is_sent:
                     raise UncertainError(f"sent, but no response arrived in time: {self.reason()}")
                 raise NoQuorumError(f"not sent: {self.reason()}")
-            await self._clock.sleep_until(self._clock.now() + RETRY)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         if not await self._wait_applied(committed.index, deadline):
             raise UncertainError(
                 "the command was committed, but this node has not received the new state in time"
@@ -397,9 +399,9 @@ class ClientGroup:
                 index = decode_index(await self._call_member(BARRIER, b"", deadline))
                 break
             except (UnavailableError, UncertainError) as error:
-                if self._clock.now() + RETRY >= deadline or self._has_ended:
+                if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                     raise NoQuorumError(f"not confirmed by a majority in time: {error}") from error
-            await self._clock.sleep_until(self._clock.now() + RETRY)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         if not await self._wait_applied(index, deadline):
             raise NoQuorumError("this node has not received the latest state in time")
         return index

@@ -37,7 +37,7 @@ that a large response can still get through a slow link.
 RETRY_DELAY = 0.05
 """Seconds between a failure and the next attempt."""
 
-AVOID = 10.0
+FAILED_MEMBER_BACKOFF = 10.0
 """Seconds during which a member that has failed a query is the last choice."""
 
 
@@ -46,7 +46,7 @@ class MemberQuery(Generic[Q, R]):
 
     Args:
         respond: Computes the response on a node whose state includes every change that was
-            committed before `ask` was called. It may run more than once for one request.
+            committed before `query` was called. It may run more than once for one request.
         wait: The maximum number of seconds that `respond` waits, if it is a long poll.
     """
 
@@ -62,7 +62,9 @@ class MemberQuery(Generic[Q, R]):
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._chooser = MemberChooser(self._clock, kernel.runtime.random("queries"), AVOID)
+        self._chooser = MemberChooser(
+            self._clock, kernel.runtime.random("queries"), FAILED_MEMBER_BACKOFF
+        )
         self._endpoint = endpoint
         self._decode_request = decode_request
         self._decode_response = decode_response
@@ -73,7 +75,7 @@ class MemberQuery(Generic[Q, R]):
             kernel.calls.serve(endpoint, self._serve)
             kernel.shutdown.on_stop(self._interrupt)
 
-    async def ask(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
+    async def query(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
         """Run the query locally if possible, and otherwise on the first member that responds.
 
         Args:

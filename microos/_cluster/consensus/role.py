@@ -97,7 +97,7 @@ class RaftRole:
         self._readiness = readiness
         parts.machines.handlers[SYSTEM] = self._session_event
         parts.members.on_change(self._members_changed)
-        if not local.only_follows:
+        if not local.never_holds_log:
             self._random = local.runtime.random("place")
             self._streamer = StateStreamer(local, calls, log, parts.machines)
             shutdown.on_stop(lambda deadline: self._streamer.end())
@@ -109,7 +109,7 @@ class RaftRole:
 
     async def run(self, recovered: Replayed | None) -> None:
         """Find or bootstrap a cluster if necessary, and participate until the storage fails."""
-        if self._local.only_follows:
+        if self._local.never_holds_log:
             await self._follow(self._use(ClientGroup(self._parts, on_cluster=self._pin_cluster)))
             return
         if recovered is None:
@@ -151,7 +151,7 @@ class RaftRole:
 
         async def leave_if_no_room() -> None:
             nonlocal has_room
-            await self._wait_no_room(group)
+            await self._wait_until_no_vacancy(group)
             has_room = False
             nursery.cancel_scope.cancel()
 
@@ -190,7 +190,7 @@ class RaftRole:
         self._log.joined.set()
         return group
 
-    async def _wait_no_room(self, group: MemberGroup) -> None:
+    async def _wait_until_no_vacancy(self, group: MemberGroup) -> None:
         """Poll every second until the group has no room for this node."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))

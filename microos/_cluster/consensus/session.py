@@ -94,6 +94,6 @@ class NodeSession:
         self.freed.unpark()
 
     @property
-    def answered(self) -> int:
+    def acknowledged(self) -> int:
         """The sequence number up to which all commands have finished, freeing their results."""
         return next(iter(self._open), self._sequence + 1) - 1

@@ -209,13 +209,13 @@ class SessionManager:
         result = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
         match decode_system_result(result):
             case OpenSessionResult(session):
-                return NodeSession(session, ttl, self._until(sent, ttl), self._clock.now)
+                return NodeSession(session, ttl, self._local_expiry(sent, ttl), self._clock.now)
             case CommandRejected() as rejection:
                 raise rejection.to_error()
             case other:
                 raise AssertionError(f"expected an OpenSessionResult, got {other!r}")
 
-    def _until(self, sent: float, ttl: float) -> float:
+    def _local_expiry(self, sent: float, ttl: float) -> float:
         return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN
 
     async def submit(
@@ -244,7 +244,7 @@ class SessionManager:
                 raise NoQuorumError(f"not sent: {self._consensus.reason()}")
         sequence = session.begin()
         try:
-            command = LogCommand(machine, session.id, sequence, session.answered, body)
+            command = LogCommand(machine, session.id, sequence, session.acknowledged, body)
             if not at_leader:
                 return await self._submit(command, deadline)
             leader = self._consensus.leader or self._choose_forwarder()
@@ -334,7 +334,7 @@ class SessionManager:
 
     def _due_at(self, session: NodeSession) -> float:
         """Return when the next renewal is due, counted from the last acknowledged one."""
-        renewed = session.deadline - self._until(0.0, session.ttl)
+        renewed = session.deadline - self._local_expiry(0.0, session.ttl)
         return renewed + renewal_interval(session.ttl, self._consensus.election_timeout)
 
     def _renew(self, ids: tuple[SessionId, ...]) -> None:
@@ -422,7 +422,7 @@ class SessionManager:
             self._forwarder = sender
         for session in self._own.values():
             if session.id in response.renewed:
-                session.renew(self._until(sent, session.ttl))
+                session.renew(self._local_expiry(sent, session.ttl))
             elif session.id in response.gone:
                 session.end("expired")
 

@@ -29,7 +29,7 @@ from microos.settings import RaftSettings
 SNAPSHOT_BACKOFF = 5.0
 """Seconds before a failed snapshot is retried. Each attempt copies all state, so this is long."""
 
-Storage = Literal["ok", "full", "failed"]
+StorageStatus = Literal["ok", "full", "failed"]
 """While `full`, writes are rejected and reads may be stale. Once `failed`, this member stops."""
 
 
@@ -57,7 +57,7 @@ class RaftStorage:
         wal: WriteAheadLog,
         machines: CompositeMachine,
         *,
-        on_status: Callable[[Storage], None],
+        on_status: Callable[[StorageStatus], None],
         save_files: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._runtime = runtime
@@ -81,7 +81,7 @@ class RaftStorage:
         """A new snapshot. The next turn drops the entries that it covers."""
         since_mark = Index(self._mark.index + 1 if self._mark else 1)
         self.bytes_since_mark = sum(map(entry_size, raft.log.slice(since_mark, machines.applied)))
-        self.status: Storage = "ok"
+        self.status: StorageStatus = "ok"
         self.failure = ""
         """Why `status` isn't `ok`."""
 
@@ -94,7 +94,7 @@ class RaftStorage:
         self._restoring[mark] = chunks
         self.bytes_since_mark = 0
 
-    def set_status(self, status: Storage, failure: str = "") -> None:
+    def set_status(self, status: StorageStatus, failure: str = "") -> None:
         if self.status != "failed":
             self.failure = failure
             if self.status != status:

@@ -76,8 +76,8 @@ class StateStreamer:
         self._log = log
         self._members_only = machines.members_only
         self._streams = CancelScopes()
-        self._searched: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
-        """The cache for `_newest`: the group, the last entry scanned, the last entry worth waking
+        self._scan_cache: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
+        """The cache for `_last_client_entry`: the group, the last entry scanned, the last entry worth waking
         clients for, and the number of bytes since then.
         """
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
@@ -96,12 +96,12 @@ class StateStreamer:
     async def _commit(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         result = await group.submit_for_another(call)
-        return encode(CommitResponse(self._newest(group), result))
+        return encode(CommitResponse(self._last_client_entry(group), result))
 
     async def _barrier(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
-        return encode(self._newest(group))
+        return encode(self._last_client_entry(group))
 
     async def _probe(self, call: IncomingCall) -> bytes:
         # Give up before the client does, so that it learns the reason.
@@ -111,7 +111,7 @@ class StateStreamer:
         if now >= self._confirmed_at + PROBE_AGE:
             await group.barrier(deadline)
             self._confirmed_at = now
-        return encode(self._newest(group))
+        return encode(self._last_client_entry(group))
 
     async def _feed(self, call: IncomingCall) -> bytes:
         if call.streams is None:
@@ -146,7 +146,7 @@ class StateStreamer:
                 while (position, leader) == (group.machines.applied, group.leader):
                     await group.consensus.wait_progress()
                 with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
-                    while self._newest(group) <= position and leader == group.leader:
+                    while self._last_client_entry(group) <= position and leader == group.leader:
                         await group.consensus.wait_progress()
         return b""
 
@@ -196,10 +196,10 @@ class StateStreamer:
             yield FeedSnapshotChunk(cluster, epoch, index, data, False)
         yield FeedSnapshotChunk(cluster, epoch, index, last, True, mark)
 
-    def _newest(self, group: MemberGroup) -> Index:
+    def _last_client_entry(self, group: MemberGroup) -> Index:
         """Return the index of the last applied entry that is worth waking clients for."""
         log, applied = group.consensus.raft.log, group.machines.applied
-        searched, last, newest, size = self._searched
+        searched, last, newest, size = self._scan_cache
         if searched is not group or last + 1 < log.first_index:
             last = newest = Index(log.first_index - 1)  # Earlier entries are no longer in memory.
             size = 0
@@ -209,7 +209,7 @@ class StateStreamer:
                 if self._concerns_clients(entry) or size >= FEED_WAIT_BYTES:
                     newest, size = entry.index, 0
             last = applied
-        self._searched = group, last, newest, size
+        self._scan_cache = group, last, newest, size
         return newest
 
     def _concerns_clients(self, entry: RaftEntry) -> bool:

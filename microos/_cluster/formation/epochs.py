@@ -32,12 +32,12 @@ from microos.raft.entry import SnapshotMark
 CONFIRM = "microos.epoch"
 """The endpoint that returns a member's `InitialCluster`, confirmed by a majority."""
 
-MISSED_MAX = 1 << 16
+SKIPPED_EPOCHS_MAX = 1 << 16
 """The most epochs that a node will skip in one step, so that a faulty member can't exhaust the
 epoch numbers.
 """
 
-SILENCE = 5.0
+LEADERLESS_TIMEOUT = 5.0
 """Seconds without a leader after which a member also follows non-voters into a later epoch."""
 
 CONFIRM_TIMEOUT = 2.0
@@ -58,7 +58,7 @@ class EpochMonitor:
         self._log = log
         self._finder = finder
         self._readiness = readiness
-        if not parts.local.only_follows:
+        if not parts.local.never_holds_log:
             parts.transport.calls.serve(CONFIRM, self._confirm)
         self._scope = trio.CancelScope()
         self.ended = trio.Event()
@@ -90,7 +90,7 @@ class EpochMonitor:
             await self._clock.sleep_until(next_second(self._clock.now()))
             if group.consensus.has_active_leader:
                 heard_at = self._clock.now()
-            is_silent = self._clock.now() - heard_at >= SILENCE
+            is_silent = self._clock.now() - heard_at >= LEADERLESS_TIMEOUT
             for node_id in self._finder.in_later_epoch(ours):
                 if not is_silent and node_id not in all_voters(group.machines.configuration):
                     continue
@@ -102,7 +102,7 @@ class EpochMonitor:
                     found = _decode_cluster(reply.body)
                 except MicroosError:
                     continue
-                if found.id == ours.id and 0 < found.epoch - ours.epoch <= MISSED_MAX:
+                if found.id == ours.id and 0 < found.epoch - ours.epoch <= SKIPPED_EPOCHS_MAX:
                     # The node that started the epoch is its only initial voter.
                     self._end(partial(self._files.join, InitialCluster(found.id, found.epoch)))
                     return

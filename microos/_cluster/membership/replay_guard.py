@@ -34,7 +34,7 @@ CHALLENGES_MAX = 64
 BUFFERED_MAX = 4
 """The maximum number of packets buffered per sender while its challenge is outstanding."""
 
-RECENT = 32
+REORDER_WINDOW = 32
 """Packets more than this many counter values older than the response count as replays."""
 
 _CONTACT = struct.Struct("!QQQ")
@@ -111,7 +111,7 @@ class ReplayGuard:
         if waiting is None or response != waiting.challenge:
             return ()
         del self._waiting[packet.sender]
-        self._replays.begin(packet.sender, packet.counter, RECENT)
+        self._replays.begin(packet.sender, packet.counter, REORDER_WINDOW)
         kept = sorted(waiting.packets.items())
         return tuple(
             kept_packet for n, kept_packet in kept if self._replays.is_new(packet.sender, n)

@@ -72,7 +72,7 @@ class SeedResolver:
 
     def acceptors(self) -> tuple[Address, ...]:
         """Return the sorted addresses that vote in bootstrap, or none if this node only joins."""
-        if self._settings.bootstrap != "seeds" or self._is_only_a_name():
+        if self._settings.bootstrap != "seeds" or self._has_single_dns_seed():
             return ()
         return tuple(sorted(self._addresses()))
 
@@ -98,7 +98,7 @@ class SeedResolver:
         """Return the reasons why these seeds can't bootstrap a cluster."""
         if self._settings.bootstrap == "join" and self._addresses() == {me}:
             return [f"the only seed {me} is this node itself; add another node as a seed"]
-        if self._settings.bootstrap == "seeds" and self._is_only_a_name():
+        if self._settings.bootstrap == "seeds" and self._has_single_dns_seed():
             return [
                 "a cluster cannot be created with a single DNS name as its only seed; start one "
                 "node with bootstrap=solo once"
@@ -166,7 +166,7 @@ class SeedResolver:
         seeds = ", ".join(self._settings.seeds)
         if not seeds and self._settings.raft.observer:
             return "waiting for the worker that holds the shared directory"
-        if self._settings.bootstrap == "join" or self._is_only_a_name():
+        if self._settings.bootstrap == "join" or self._has_single_dns_seed():
             return f"waiting for a cluster at one of the seeds {seeds}"
         if seeds_ok and me not in self.acceptors():
             return (
@@ -178,7 +178,7 @@ class SeedResolver:
     def _addresses(self) -> set[Address]:
         return {each for found in self._found.values() for each in found}
 
-    def _is_only_a_name(self) -> bool:
+    def _has_single_dns_seed(self) -> bool:
         """Whether the only seed is a name, which may resolve differently on other nodes."""
         return len(self._settings.seeds) == 1 and self.has_names
 

@@ -36,10 +36,10 @@ POLL_INTERVAL = 0.05
 CLEANUP_TIMEOUT = 15.0
 """Seconds allowed for all `on_leave` tasks together. Cutting them short loses no user data."""
 
-SPREAD_TIMEOUT = 5.0
+LEAVE_GOSSIP_TIMEOUT = 5.0
 """Seconds to wait for gossip to spread the departure."""
 
-UNHEARD_BYE_TIMEOUT = 0.1
+UNREACHABLE_CLOSE_TIMEOUT = 0.1
 """Seconds that a client's links get to close if its cluster doesn't respond."""
 
 
@@ -77,7 +77,7 @@ class ShutdownSequence:
         """Set if the node abandoned a handover that could have succeeded."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
-        telemetry.follow(LeaveCompleted, self._departure_spread)
+        telemetry.follow(LeaveCompleted, self._on_leave_completed)
 
     def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
         """Run `task` when a shutdown begins, to stop application code.
@@ -129,7 +129,7 @@ class ShutdownSequence:
             handovers.poll(now)
             self.error = handovers.conclude(self._name, "aborted")
 
-    def _departure_spread(self, note: LeaveCompleted) -> None:
+    def _on_leave_completed(self, note: LeaveCompleted) -> None:
         self._is_acknowledged = note.acknowledged > 0
         self._is_spread.set()
 
@@ -145,12 +145,12 @@ class ShutdownSequence:
         self._members.is_departing = True
         await self._hand_over_vote(is_permanent=is_permanent)
         self._members.gossip.update(lambda gossip, now: gossip.leave(now))
-        deadline = self._clock.now() + SPREAD_TIMEOUT
+        deadline = self._clock.now() + LEAVE_GOSSIP_TIMEOUT
         with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
             await self._is_spread.wait()
         timeout = self._settings.gossip.leave_timeout
         if self._settings.client and (self._probe.is_cluster_gone or not self._is_acknowledged):
-            timeout = min(timeout, UNHEARD_BYE_TIMEOUT)
+            timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
         await self._transport.links.bye(timeout)
 
     async def _hand_over_vote(self, *, is_permanent: bool) -> None:

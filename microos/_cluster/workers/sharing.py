@@ -26,7 +26,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._cluster.workers.siblings import (
     REPLACEMENT_STARTUP,
-    Siblings,
+    SiblingRegistry,
     has_reached_request_limit,
 )
 from microos._storage.system import SystemDisk
@@ -55,7 +55,9 @@ class DirectorySharing:
         run_member: Runs a node without services on a disk until the given callback returns.
     """
 
-    def __init__(self, siblings: Siblings, settings: Settings, run_member: RunMember) -> None:
+    def __init__(
+        self, siblings: SiblingRegistry, settings: Settings, run_member: RunMember
+    ) -> None:
         if siblings.parent is not None and settings.seeds and not settings.ring.zone:
             # Workers fail together with their machine, so replicas must go to other machines.
             host = parse_address(settings.advertise or settings.bind).host
@@ -120,12 +122,12 @@ class DirectorySharing:
             raise
         try:
             settings = self.member_settings.replace(ring={"participate": False})
-            await self._run_member(settings, disk, partial(self._accompany, own))
+            await self._run_member(settings, disk, partial(self._connect_member, own))
         finally:
             with trio.CancelScope(shield=True):
                 await disk.close()
 
-    async def _accompany(self, own: Kernel, member: Kernel) -> None:
+    async def _connect_member(self, own: Kernel, member: Kernel) -> None:
         """Connect the member that this process has just started to all workers, until cancelled."""
         own.telemetry.note("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
         member.members.update_seeds([own.local.address], [])
@@ -135,7 +137,7 @@ class DirectorySharing:
                 await self._siblings.publish(addresses, own.node_id, is_observer=True)
             await self._follow_siblings(member)
         finally:
-            await self._look_for_successor(member)
+            await self._check_for_successor(member)
 
     async def _follow_siblings(self, node: Kernel) -> None:
         """Use the live siblings as seeds for `node` and, if it's the member, clean up dead ones.
@@ -172,9 +174,9 @@ class DirectorySharing:
         with trio.CancelScope(shield=True):
             await self._wait_for_replacement(own)
             if not own.settings.raft.observer:
-                await self._look_for_successor(own)
+                await self._check_for_successor(own)
 
-    async def _look_for_successor(self, member: Kernel) -> None:
+    async def _check_for_successor(self, member: Kernel) -> None:
         """Let the directory's member keep its vote if a sibling is about to restart it."""
         with trio.CancelScope(shield=True), suppress(OSError):
             live, _ = await self._siblings.read()

@@ -120,7 +120,7 @@ class _UninheritedFile:
             os.close(number)
 
 
-class Siblings:
+class SiblingRegistry:
     """This process's registration in a shared directory, and its view of the other registrations.
 
     Args:

@@ -139,7 +139,7 @@ def test_a_node_whose_seed_has_accepted_its_connection_does_not_consider_itself_
         await cluster.machines[1].opened.wait()
         kernel = cluster[1]._kernel
         while not kernel.readiness.is_ready:
-            assert not kernel.readiness.finds_nobody
+            assert not kernel.readiness.seeds_exhausted
             await cluster.sleep(0.005)
 
     run_cluster(scenario, 2, seed=1, seeds=1, first=1)

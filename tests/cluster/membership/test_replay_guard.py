@@ -13,7 +13,7 @@ from microos._base.types import Address, BootId
 from microos._cluster.membership.replay_guard import (
     BUFFERED_MAX,
     CHALLENGES_MAX,
-    RECENT,
+    REORDER_WINDOW,
     PacketVerdict,
     ReplayGuard,
 )
@@ -118,7 +118,7 @@ def test_a_recorded_response_is_useless_after_a_restart() -> None:
 def test_old_packets_of_a_live_sender_are_not_accepted_with_its_response() -> None:
     a, b = Node(1), Node(2)
     recorded = a.say()
-    for _ in range(RECENT):
+    for _ in range(REORDER_WINDOW):
         a.say()
 
     b.hear(a.answer(b.answer(recorded)))

@@ -16,7 +16,12 @@ from microos._base.types import Index, NodeId, Term
 from microos._storage.recovery import RecoveredLog
 from microos.raft.composite import ApplyResult, CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.diagnostics import BecameLeader, CommitAdvanced, ConfigurationChanged, Note
+from microos.raft.diagnostics import (
+    BecameLeader,
+    CommitAdvanced,
+    ConfigurationChanged,
+    RaftDiagnostic,
+)
 from microos.raft.election import ElectionRole
 from microos.raft.entry import Configuration, HardState, PersistBatch, RaftEntry, SnapshotMark
 from microos.raft.messages import AppendResponse, Message, VoteRequest, VoteResponse
@@ -244,7 +249,7 @@ class RaftChecker(LogChecker):
         if hard.term < term or (hard.term == term and hard.vote != candidate):
             self._fail("durability", f"{host.name} votes in {term}, but has persisted only {hard}")
 
-    def on_diagnostic(self, host: Host, raft: Raft, note: Note) -> None:
+    def on_diagnostic(self, host: Host, raft: Raft, note: RaftDiagnostic) -> None:
         if raft.term < self._terms.get(host.id, 0):
             self._fail("term_fell", f"{host.name}: {self._terms[host.id]} to {raft.term}")
         self._terms[host.id] = raft.term
