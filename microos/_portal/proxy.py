@@ -5,8 +5,8 @@
       └────┴──────┴ proxies, created on first use
 
 A proxy exposes the attributes and methods of its handle (`_base/handle.py`), so every feature has
-the same interface in every front end. Only the way of waiting for a result differs: `AsyncioBridge`
-returns an awaitable, while `ThreadBridge` blocks the calling thread.
+the same interface in every front end. Only the way of waiting for a result differs: `AsyncioFrontEnd`
+returns an awaitable, while `BlockingFrontEnd` blocks the calling thread.
 """
 
 from __future__ import annotations

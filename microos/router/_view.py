@@ -494,7 +494,7 @@ class RoutedAttempt:
     """One request to one instance, starting now. Only the first outcome recorded counts."""
 
     __slots__ = (
-        *("_candidate", "_endpoint", "_is_settled", "_number", "_permit", "_pool"),
+        *("_balancer", "_candidate", "_endpoint", "_is_settled", "_number", "_permit"),
         *("instance", "node_id", "since"),
     )
 
