@@ -1,4 +1,4 @@
-"""The messages of the control socket with decoded bodies, so that tests can compare them."""
+"""Control socket messages with decoded bodies, so that tests can compare them."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Beat:
 
 
 def decoded(message: ControlMessage) -> Item | Answer | Failure | End | Beat:
-    """Return what a message from the node means."""
+    """Decode a message from the node."""
     if isinstance(message, rpc.FailureFrame):
         return Failure(message.id, message.error, message.reason, message.message)
     assert isinstance(message, rpc.ResponseFrame)

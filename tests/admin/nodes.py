@@ -1,4 +1,4 @@
-"""A fake node for tests of the command line. It has no cluster."""
+"""A fake node without a cluster, for CLI tests."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class FakeDiscovery:
 
 
 class FakeConfig:
-    """Documents of one node. `quorum = False` simulates the minority side of a partition."""
+    """A node's config documents. `quorum = False` simulates the minority side of a partition."""
 
     def __init__(self) -> None:
         self.states: dict[str, ConfigItem] = {}
@@ -152,13 +152,13 @@ class FakeConfig:
 
 
 class FakeBucket:
-    """Values of one bucket. Versions are too large for a MessagePack integer, as in the store."""
+    """A bucket's values. As in the real store, versions are too large for a MessagePack integer."""
 
     def __init__(self) -> None:
         self.items: dict[str, Item[Any]] = {}
         self.versions = 1 << 100
         self.asked: list[tuple[str, object]] = []
-        """Level and timeout of each operation."""
+        """The consistency level and timeout of each operation."""
 
     async def read(
         self, key: str, *, consistency: ConsistencyLevel, timeout: float
@@ -201,7 +201,7 @@ class FakeBucket:
 
 
 class FakeKv:
-    """The store of one node, and a ring with two members and a former owner."""
+    """A node's KV store, and a ring with two members and a former owner."""
 
     def __init__(self) -> None:
         self.buckets: dict[str, FakeBucket] = {}
@@ -243,7 +243,7 @@ class FakeRouter:
 
 
 class FakeMonitor:
-    """Two services, one with a failing check, and a node that does not answer."""
+    """Two services, one with a failing check, and an unresponsive node."""
 
     unready_reason = ""
 
@@ -271,7 +271,7 @@ class FakeLease:
 
 
 class FakeSync:
-    """Locks of one node."""
+    """A node's locks."""
 
     def __init__(self) -> None:
         self.owned: dict[str, trio.CancelScope] = {}
@@ -335,7 +335,7 @@ class FakeNode:
     _http_address = ""
     http_token = "token"
     address = Address("127.0.0.1", 7946)
-    """As its member table says."""
+    """The node's state according to its own member table."""
 
     def __init__(self) -> None:
         self.discovery = FakeDiscovery()
@@ -351,7 +351,7 @@ class FakeNode:
         self.server = ControlConnections(cast(Any, self), SystemClock(), self.access)
         self.life: list[str] = []
         self.state: dict[str, object] = {}
-        """Fields of `statistics()` that differ from the usual ones."""
+        """Overrides for the fields of `statistics()`."""
 
     async def leave(self) -> None:
         await trio.sleep(0.1)
@@ -369,7 +369,7 @@ class FakeNode:
         timeout: float,
         only: InstanceSelector | None,
     ) -> Coroutine[Any, Any, bytes]:
-        """Return the arguments. `orders.refuse`, `orders.pay` and `orders.reserve` fail."""
+        """Echo the arguments. `orders.refuse`, `orders.pay` and `orders.reserve` fail."""
         self.calls.append((endpoint, idempotent, arguments, timeout, only))
 
         async def answer() -> bytes:

@@ -60,7 +60,7 @@ async def against(
 
 
 class ForeignServer:
-    """A server of another protocol. It reads one chunk and answers with fixed bytes."""
+    """A server for another protocol, which reads one chunk and responds with fixed bytes."""
 
     def __init__(self, answer: bytes) -> None:
         self._socket = socket.create_server(("127.0.0.1", 0))
@@ -102,7 +102,7 @@ async def test_long_values_are_sent_in_chunks() -> None:
     assert await against(FakeNode(), user) == value
 
 
-async def test_an_error_of_the_node_is_raised_by_the_client() -> None:
+async def test_a_node_error_is_raised_by_the_client() -> None:
     def user(client: ControlClient) -> None:
         client.call("config.set", path="x", value=1, if_version=3)
 
@@ -111,7 +111,7 @@ async def test_an_error_of_the_node_is_raised_by_the_client() -> None:
     assert caught.value.reason == "version"
 
 
-async def test_a_failed_handler_brings_its_root_cause() -> None:
+async def test_a_handler_failure_includes_its_root_cause() -> None:
     with pytest.raises(RemoteError) as caught:
         await against(FakeNode(), lambda client: client.call("call", endpoint="orders.pay"))
 
@@ -187,7 +187,7 @@ def test_an_invalid_address_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("verb", "error"), [("members", UnavailableError), ("config.set", UncertainError)]
 )
-def test_a_missing_answer_is_uncertain_only_for_changes(
+def test_a_missing_response_is_uncertain_only_for_writes(
     monkeypatch: pytest.MonkeyPatch, verb: str, error: type[Exception]
 ) -> None:
     monkeypatch.setattr(client_module, "TIMEOUT_GRACE", 0.01)

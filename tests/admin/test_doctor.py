@@ -53,14 +53,14 @@ Damage = Callable[[ClusterSnapshot], ClusterSnapshot]
 
 
 def changed(name: str, **changes: Any) -> Damage:
-    """Return a change of one node."""
+    """Return a function that modifies one node."""
     return lambda seen: replace(
         seen, nodes=tuple(replace(n, **changes) if n.name == name else n for n in seen.nodes)
     )
 
 
 def used(name: str, **changes: Any) -> Damage:
-    """Return a change of the figures of one node."""
+    """Return a function that modifies one node's resource usage."""
 
     def change(seen: ClusterSnapshot) -> ClusterSnapshot:
         [usage] = [each.usage for each in seen.nodes if each.name == name]
@@ -182,7 +182,7 @@ def test_the_placement_of_voters_is_checked() -> None:
     ("free", "advice"),
     [(0.0, "free disk space on b"), (9 * GIB, "repair the disk on b and restart the node")],
 )
-def test_a_voter_that_cannot_write_needs_no_start(free: float, advice: str) -> None:
+def test_a_voter_that_cannot_write_is_not_told_to_start(free: float, advice: str) -> None:
     usage = replace(USAGE, disk_free=free, reason="input/output error")
     broken = changed("b", advert=RingAdvert(participate=True, writable=False), usage=usage)
 
@@ -204,7 +204,7 @@ def test_the_missing_voter_is_named() -> None:
     assert found.advice == "start c, and don't stop any other voter"
 
 
-def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
+def test_a_lost_node_is_not_reported_as_running_an_older_version() -> None:
     found = only_finding(
         changed("d", state="dead", usage=None),
         own(version_held_by=("d",), cluster_version=CLUSTER_VERSION - 1),
@@ -213,7 +213,7 @@ def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
     assert found.problem == "d is dead and still owns replicas"
 
 
-def test_the_asked_node_may_have_the_wrong_clock() -> None:
+def test_the_queried_node_may_have_the_wrong_clock() -> None:
     found = only_finding(*(changed(name, ahead=-9.0) for name in "bcd"))
 
     assert found.problem == "the clock on a is 9.0 s ahead of the others"
@@ -221,7 +221,7 @@ def test_the_asked_node_may_have_the_wrong_clock() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
+def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
     recent._lines.clear()  # Other tests in this process have logged problems.
 
     async def scenario(cluster: Cluster) -> None:
@@ -232,7 +232,7 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
 
         await cluster.ready()
         for number, node in enumerate(cluster.nodes):
-            cluster.shift_wall_clock(number, -number)  # They begin a second apart.
+            cluster.shift_wall_clock(number, -number)  # Their clocks start a second apart.
             await node.wait_ready()
         leader = cluster.leader()
         one, two, three, four = (number for number in range(5) if number != leader)

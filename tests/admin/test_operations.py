@@ -1,4 +1,4 @@
-"""The admin operations for calls, store and ring, on a simulated network."""
+"""The admin operations for calls, the KV store and the ring, on a simulated network."""
 
 from __future__ import annotations
 
@@ -75,9 +75,7 @@ async def test_an_applications_error_reaches_the_command_line_as_its_base_class(
         assert (raised.error, raised.message) == ("ConflictError", "sold out")
 
 
-async def test_versions_of_the_store_are_sent_as_text(
-    autojump_clock: MockClock, setup: NodeSetup
-) -> None:
+async def test_kv_versions_are_sent_as_strings(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
         put = await client.ask("kv.put", bucket="carts", key="ann", value=["book"], ttl=9.0)
         got = await client.ask("kv.get", bucket="carts", key="ann")
@@ -142,7 +140,7 @@ async def test_the_ring_is_described_with_node_names(
         assert ring["slots"][-1] == [["b", "d" * 32], ["b", "a"]]
 
 
-async def test_a_dead_node_is_declared_gone(autojump_clock: MockClock, setup: NodeSetup) -> None:
+async def test_a_dead_node_is_force_removed(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
         answer = await client.ask("ring.force_remove", member="b")
 
@@ -181,7 +179,7 @@ async def test_deeply_nested_values_do_not_crash_the_node(
     assert replies == {Item if verb == "call" else Answer, Failure}
 
 
-async def test_a_missing_argument_is_named(autojump_clock: MockClock, setup: NodeSetup) -> None:
+async def test_a_missing_argument_is_reported(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
         await client.send(Request(1, "kv.get", 2.0, {}))
         failure = await client.receive()

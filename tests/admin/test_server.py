@@ -86,7 +86,7 @@ def setup() -> NodeSetup:
     return NodeSetup()
 
 
-async def test_a_request_gets_one_answer(autojump_clock: MockClock, setup: NodeSetup) -> None:
+async def test_a_request_gets_one_response(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
         assert await client.ask("config.set", path="a", value={"b": [1]}) == Answer(
             1, {"path": "a", "version": 1}
@@ -146,7 +146,7 @@ async def test_a_command_waits_until_the_node_knows_the_rules(
     async with setup.clients() as [client]:
         access.is_known = False
         assert (await client.ask("config.get", path="a")).reason == "unauthenticated"
-        # The rules of the last start may be old.
+        # The policy from the previous run may be stale.
         access.is_known = True
         access.replace([], "off")
         assert (await client.ask("policy.mode", mode="off")).reason == "unauthenticated"
@@ -164,11 +164,11 @@ async def test_a_node_finishes_leaving_even_if_the_client_disconnects(
         client.stream.abort()
         await trio.sleep(0.1)
 
-    # The process exits after the confirmation, so the answer must be sent before.
+    # The process exits after the confirmation, so the response must be sent first.
     assert setup.node.life == ["left", "confirmed"]
 
 
-async def test_an_incomplete_leave_fails_and_still_ends_the_process(
+async def test_an_incomplete_leave_fails_and_still_exits_the_process(
     autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def leave() -> None:
@@ -244,7 +244,7 @@ async def test_a_failure_contains_the_class_and_message_of_the_error(
         assert words in failure.message
 
 
-async def test_a_request_ends_at_its_timeout(autojump_clock: MockClock, setup: NodeSetup) -> None:
+async def test_a_request_fails_at_its_timeout(autojump_clock: MockClock, setup: NodeSetup) -> None:
     setup.node.config.quorum = False
     async with setup.clients() as [client]:
         started = trio.current_time()
@@ -281,7 +281,7 @@ async def test_a_lock_is_held_until_its_request_is_cancelled(
         assert (await other.ask("lock", name="x")).value["token"] == 2
 
 
-async def test_the_end_of_a_connection_releases_its_locks(
+async def test_closing_a_connection_releases_its_locks(
     autojump_clock: MockClock, setup: NodeSetup
 ) -> None:
     async with setup.clients(2) as [owner, other]:
@@ -312,7 +312,7 @@ async def test_a_lost_lease_is_reported(autojump_clock: MockClock, setup: NodeSe
         assert (await owner.receive()).error == "LeaseLostError"
 
 
-async def test_a_stream_sends_a_beat_well_before_the_client_gives_up(
+async def test_a_stream_sends_a_heartbeat_well_before_the_client_gives_up(
     autojump_clock: MockClock, setup: NodeSetup
 ) -> None:
     async with setup.clients() as [client]:
@@ -342,7 +342,7 @@ async def test_a_connection_with_a_running_stream_is_not_idle(
         assert (await client.receive()).value["version"] == 1
 
 
-async def test_connections_are_limited_and_refusals_counted(
+async def test_connections_are_limited_and_rejections_counted(
     autojump_clock: MockClock, setup: NodeSetup
 ) -> None:
     async with setup.clients(limits.CONTROL_CLIENTS + 1) as clients:
@@ -367,7 +367,7 @@ async def test_requests_per_connection_are_limited(
         assert {r.error for r in replies if isinstance(r, Failure)} == {"OverloadedError"}
 
 
-async def test_a_client_that_reads_no_answers_gets_no_more_of_them(
+async def test_a_client_that_reads_no_responses_gets_no_more_of_them(
     autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = setup.node.config
@@ -387,14 +387,14 @@ async def test_a_client_that_reads_no_answers_gets_no_more_of_them(
         assert len(reads) <= 2
 
 
-async def test_a_request_id_in_use_is_refused(autojump_clock: MockClock, setup: NodeSetup) -> None:
+async def test_a_request_id_in_use_is_rejected(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
         await client.ask("config.watch", path="a")
 
         assert "ID 1 is still in use" in (await client.ask("status")).message
 
 
-async def test_an_answer_that_is_too_large_becomes_a_failure(
+async def test_an_oversized_response_becomes_a_failure(
     autojump_clock: MockClock, setup: NodeSetup
 ) -> None:
     setup.node.config.states = dict.fromkeys(
@@ -413,7 +413,7 @@ async def test_an_answer_that_is_too_large_becomes_a_failure(
         [rpc.ResponseFrame(1, None, 0, b"")],
     ],
 )
-async def test_oversized_or_unexpected_frames_end_the_connection(
+async def test_oversized_or_unexpected_frames_close_the_connection(
     autojump_clock: MockClock, setup: NodeSetup, frames: list[Any]
 ) -> None:
     async with setup.clients() as [client]:
@@ -429,7 +429,7 @@ async def test_oversized_or_unexpected_frames_end_the_connection(
     | st.binary(max_size=60).map(lambda b: wire.pack_frame(6, b"x" + b))
 )
 @settings(max_examples=40)
-def test_foreign_bytes_end_only_their_own_connection(data: bytes) -> None:
+def test_foreign_bytes_close_only_their_own_connection(data: bytes) -> None:
     async def main() -> None:
         setup = NodeSetup()
         async with setup.clients(2) as [sender, client]:

@@ -77,7 +77,7 @@ async def test_another_thread_can_cancel_a_stream() -> None:
     [(format_key(B), "local"), (format_key(A), "other")],
     ids=["key", "label"],
 )
-async def test_a_client_with_another_secret_is_refused(secret: str, cluster: str) -> None:
+async def test_a_client_with_another_secret_is_rejected(secret: str, cluster: str) -> None:
     with pytest.raises(
         UnauthorizedError, match=r"does not belong to cluster .* or has a different secret; pass"
     ):
@@ -89,7 +89,7 @@ async def test_tcp_requires_the_secret_on_the_same_machine_as_well() -> None:
         await against(lambda client: client.call("members"), secret=None)
 
 
-async def test_a_node_without_a_secret_refuses_tls() -> None:
+async def test_a_node_without_a_secret_rejects_tls() -> None:
     with pytest.raises(UnavailableError, match=r"during the TLS handshake .* omit the secret"):
         await against(lambda client: client.call("members"), key=None)
 

@@ -1,4 +1,4 @@
-"""Runs `microos` within the test, because starting a process takes ten times as long."""
+"""Runs `microos` in the test process, because starting a new one takes ten times as long."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Ended = subprocess.CompletedProcess[str]
 
 
 class Output(BytesIO):
-    """Standard output. After some lines it raises a KeyboardInterrupt, as if Ctrl-C was pressed."""
+    """A standard output that raises `KeyboardInterrupt` after some lines, simulating Ctrl-C."""
 
     def __init__(self, lines: int | None) -> None:
         super().__init__()
@@ -28,12 +28,12 @@ class Output(BytesIO):
 
 
 def microos(*arguments: str, input: str = "", lines: int | None = None, **variables: Any) -> Ended:
-    """Run one command; return its exit code and its output.
+    """Run one command and return its exit code and output.
 
     Args:
-        input: Its standard input, which is no terminal.
-        lines: Interrupt it when it has printed so many.
-        variables: The MICROOS_ variables of its environment, and no others.
+        input: Its standard input, which is not a terminal.
+        lines: Interrupt the command once it has printed this many lines.
+        variables: The only `MICROOS_` variables in its environment.
     """
     output, errors = (
         TextIOWrapper(stream, "utf-8", write_through=True) for stream in (Output(lines), BytesIO())

@@ -211,7 +211,7 @@ async def test_the_exit_code_depends_on_the_error() -> None:
     assert b"MessagePack" in too_big.stderr
 
 
-async def test_a_missing_optional_package_is_named() -> None:
+async def test_a_missing_optional_package_is_reported() -> None:
     code = f"import sys; sys.modules['click'] = None; {MAIN}"
 
     ended = await microos("members", code=code)

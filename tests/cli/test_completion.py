@@ -1,4 +1,4 @@
-"""The names that shells complete."""
+"""Shell completion of names."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from microos.sync._lock import LEADERS
 
 
 def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, answer: Any) -> list[str]:
-    """Return what a shell suggests if the node gives this answer."""
+    """Return the shell's suggestions, given this response from the node."""
     node = SimpleNamespace(client=lambda: nullcontext(SimpleNamespace(call=lambda verb: answer)))
     monkeypatch.setattr(completion, "CommandTarget", lambda *_: node)
     return complete(click.Context(click.Command("get")), click.Argument(["name"]), "")
 
 
-def test_locks_and_elections_are_suggested_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locks_and_elections_are_suggested_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     owners = [
         {"namespace": "default", "name": "nightly"},
         {"namespace": LEADERS, "name": "scheduler"},
@@ -31,7 +31,7 @@ def test_locks_and_elections_are_suggested_apart(monkeypatch: pytest.MonkeyPatch
     assert suggestions(monkeypatch, completion.leaders, owners) == ["scheduler"]
 
 
-def test_no_suggestion_is_a_command_of_the_shell_or_an_option(
+def test_no_suggestion_is_a_shell_command_or_an_option(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     names = ["carts", "käse/1.2@a-b", "a b", "a\n", "$(reboot)", "`reboot`", "a;reboot", "--node=x"]

@@ -1,4 +1,4 @@
-"""`microos-node` without running a node: options, wrong settings, and the log."""
+"""`microos-node` without a running node: options, invalid settings and logging."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def printed(capsys: pytest.CaptureFixture[str], *arguments: str) -> Settings:
     return Settings.load("printed.toml", {})
 
 
-def test_a_node_listens_by_default_where_microos_asks(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_node_listens_by_default_where_the_cli_connects(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert printed(capsys) == Settings.local(bind="127.0.0.1:7946")
 
 
@@ -62,7 +64,7 @@ def test_options_override_the_settings_file(capsys: pytest.CaptureFixture[str]) 
     )
 
 
-def test_all_wrong_settings_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_invalid_settings_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["--bind", "10.0.0.5:1", "--join", "here"])
 
@@ -96,7 +98,7 @@ NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 
 
 def formatted(formatter: logging.Formatter, *notes: object) -> list[str]:
-    """Return the log lines for notes of the gossip protocol."""
+    """Return the log lines for gossip diagnostic events."""
     identity.clear()
     converter = DiagnosticConverter()
     events = [converter.record_of("gossip", note) for note in notes]
@@ -171,7 +173,7 @@ def test_the_json_log_has_one_object_per_line() -> None:
     ]
 
 
-def test_notes_that_do_not_matter_to_operators_are_not_logged() -> None:
+def test_diagnostics_that_do_not_matter_to_operators_are_not_logged() -> None:
     class Unknown(msgspec.Struct):
         pass
 
@@ -205,7 +207,7 @@ def test_a_line_after_a_truncated_one_starts_on_a_new_line(
 ) -> None:
     disk = bytearray()
     room = [3, 0, 100]
-    """Free bytes at each write."""
+    """The free space in bytes at each write."""
 
     def write(descriptor: int, data: bytes) -> int:
         if descriptor == sys.stderr.fileno():

@@ -1,4 +1,4 @@
-"""A database that `microos-node --db` serves, used by a program and by `microos db`."""
+"""A database served by `microos-node --db` and used by an application and by `microos db`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Order:
     total: int
 
 
-def test_a_program_and_the_command_line_use_the_same_records(tmp_path: Path) -> None:
+def test_an_application_and_the_command_line_use_the_same_records(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         nodes.form(1, "--db", f"shop=sqlite:///{tmp_path}/shop.db")
         address, cluster = nodes.seeds[0], nodes.cluster
@@ -71,7 +71,7 @@ def test_a_program_and_the_command_line_use_the_same_records(tmp_path: Path) -> 
         eventually(lambda: nodes.all[0].terminate() == 0, "the node has stopped")
 
 
-def test_a_wrong_url_is_reported_without_its_password(tmp_path: Path) -> None:
+def test_an_invalid_url_is_reported_without_its_password(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         (node,) = nodes.make(1, "--db", "shop=oracle://ann:hidden@10.0.0.5/shop")
         node.start()

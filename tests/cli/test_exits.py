@@ -1,4 +1,4 @@
-"""Exit codes and error lines of the command line."""
+"""The CLI's exit codes and error messages."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from microos.errors import (
         (MicroosError("a"), 1),
     ],
 )
-def test_each_class_of_errors_has_an_exit_code(
+def test_each_error_class_has_an_exit_code(
     error: MicroosError, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert report_error("microos", error) == code
     assert capsys.readouterr().err == "microos: a\n"
 
 
-def test_an_error_is_printed_on_one_line_and_wrong_settings_on_one_line_each(
+def test_an_error_is_printed_on_one_line_and_invalid_settings_on_one_line_each(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     report_error("microos", MicroosError("a\nb"))

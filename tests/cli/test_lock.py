@@ -1,4 +1,4 @@
-"""A command that runs under a lock: it receives signals, and ends if the node is suspended."""
+"""A command that runs under a lock receives signals, and is terminated if the node is suspended."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.admin.messages import Item
 
 
 class SilentStream:
-    """A stream without values. It ends when it is cancelled."""
+    """A stream that yields nothing until it is cancelled."""
 
     def __init__(self) -> None:
         self._over = threading.Event()
@@ -63,7 +63,7 @@ def test_the_command_does_not_get_the_cluster_secret(
 
 
 @pytest.mark.slow
-def test_the_command_ends_before_the_lock_of_a_suspended_node_is_free() -> None:
+def test_the_command_exits_before_the_lock_of_a_suspended_node_is_free() -> None:
     ttl = 4.0
     with socket.create_server(("127.0.0.1", 0)) as server:
 

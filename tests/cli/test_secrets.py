@@ -30,7 +30,7 @@ def test_a_private_file_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o666])
-def test_a_file_that_other_users_can_access_is_refused(tmp_path: Path, mode: int) -> None:
+def test_a_file_that_other_users_can_access_is_rejected(tmp_path: Path, mode: int) -> None:
     with pytest.raises(SettingsError, match=rf"\(mode {mode:04o}\); run chmod 600 /"):
         read_secret(secret_file(tmp_path, mode=mode))
 

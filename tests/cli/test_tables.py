@@ -1,4 +1,4 @@
-"""Tables of answers."""
+"""Table rendering of responses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from microos._cli.tables import print_table
 from microos._cli.target import CommandTarget
 
 
-def test_names_of_other_nodes_cannot_command_the_terminal(
+def test_names_of_other_nodes_cannot_inject_terminal_escapes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     name = "x\x1b]0;owned\x07\x1b[2J\x9b31m\r"

@@ -1,4 +1,4 @@
-"""`microos top`: its text, and how it treats the terminal."""
+"""`microos top`: its output and terminal handling."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def node(tmp_path: Path) -> Iterator[Process]:
 
 @pytest.mark.proc
 @pytest.mark.slow
-def test_the_terminal_is_restored_at_every_end(node: Process) -> None:
+def test_the_terminal_is_restored_on_every_exit(node: Process) -> None:
     def sent(number: signal.Signals) -> Callable[[Terminal], None]:
         return lambda terminal: terminal.process.send_signal(number)
 
@@ -114,7 +114,7 @@ def test_the_terminal_is_restored_at_every_end(node: Process) -> None:
             assert terminal.output.startswith(ENTER)
             assert termios.tcgetattr(terminal.end) != terminal.before
             terminal.output = ""
-            terminal.press("\x1a")  # Ctrl+Z does not suspend it: it draws the next screen.
+            terminal.press("\x1a")  # Ctrl+Z doesn't suspend it, so it draws the next screen.
             terminal.read_until("MEMORY")
             end(terminal)
             terminal.read_until(LEAVE)
@@ -125,7 +125,7 @@ def test_the_terminal_is_restored_at_every_end(node: Process) -> None:
 
 @pytest.mark.proc
 @pytest.mark.slow
-def test_without_a_terminal_the_figures_are_printed_once(node: Process) -> None:
+def test_without_a_terminal_the_statistics_are_printed_once(node: Process) -> None:
     def run(*options: str) -> str:
         command = [PROGRAM, "top", "--node", node.address, "--cluster", CLUSTER, *options]
         ended = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT)

@@ -1,4 +1,4 @@
-"""Wrong usage of `microos` is refused with exit code 2. Right usage works with older nodes."""
+"""Invalid usage of `microos` exits with code 2, and valid usage works with older nodes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from microos._cli.target import CommandTarget
         (["ring", "force-remove", "n3"], "will be permanently lost; pass --yes to confirm"),
     ],
 )
-def test_wrong_usage_exits_with_2_and_names_the_argument(
+def test_invalid_usage_exits_with_2_and_names_the_argument(
     arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(arguments) == 2
@@ -63,7 +63,7 @@ def test_wrong_usage_exits_with_2_and_names_the_argument(
         ("x" * 1000, "it in double quotes"),
     ],
 )
-def test_a_value_that_is_not_json_is_refused_unless_text_is_given(
+def test_a_value_that_is_not_json_is_rejected_unless_text_is_given(
     arguments: list[str], name: str, value: str, quoted: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run([*arguments, value]) == 2
@@ -94,7 +94,7 @@ def test_a_backup_that_cannot_be_written_names_its_file(
 
 
 @pytest.mark.parametrize("service", ["", "=1.2", "x" * 129])
-def test_a_wrong_service_name_stops_the_node_before_it_starts(
+def test_an_invalid_service_name_stops_the_node_before_it_starts(
     service: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
@@ -104,7 +104,7 @@ def test_a_wrong_service_name_stops_the_node_before_it_starts(
     assert "a name of 1 to 128 characters" in capsys.readouterr().err
 
 
-def test_a_host_name_to_bind_is_refused_with_the_address_to_write(
+def test_binding_to_a_host_name_is_rejected_with_the_address_to_use(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit) as caught:
@@ -126,7 +126,7 @@ def test_a_host_name_to_bind_is_refused_with_the_address_to_write(
         ("logs", set()),
     ],
 )
-def test_options_that_older_nodes_refuse_are_sent_only_if_given(
+def test_options_that_older_nodes_reject_are_sent_only_if_given(
     line: str, known: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[set[str]] = []
