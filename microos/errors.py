@@ -76,7 +76,7 @@ class MicroosError(Exception):
     """Structured details about the error, by name."""
 
     _load: object = None
-    """The load that the callee reported with the error (`rpc.messages.Load`), if any."""
+    """The load that the callee reported with the error (`rpc.messages.LoadReport`), if any."""
 
     _origin: Literal["application", "microos", "request"]
     """Who created the error, which decides what a handler's caller sees (`service/_serving.py`)."""
@@ -107,8 +107,8 @@ class MicroosError(Exception):
 class UnavailableError(MicroosError):
     """The operation had no effect, so it is safe to retry.
 
-    `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `bind` or
-    `storage`, unless a subclass defines its own.
+    `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `retries`,
+    `bind` or `storage`, unless a subclass defines its own.
 
     Example:
         >>> list_offers = microos.remote("offers.list", returns=list[str])
@@ -143,7 +143,8 @@ class NoMemberError(UnavailableError):
 class NoQuorumError(UnavailableError):
     """Too few nodes responded to form a quorum.
 
-    `reason` is `voters` for the Raft log and `replicas` for the key-value store.
+    `reason` is `voters` for the Raft log, `replicas` for the key-value store, or `stopped` if this
+    node has stopped.
 
     Example:
         >>> try:
@@ -192,8 +193,8 @@ class CircuitOpenError(UnavailableError):
 class UncertainError(MicroosError):
     """The request was sent but no response arrived, so it may or may not have taken effect.
 
-    Retry only if the operation is idempotent. `reason` is `deadline`, `connection_lost` or
-    `interrupted`.
+    Retry only if the operation is idempotent. `reason` is `deadline`, `connection_lost`,
+    `interrupted`, or `idle` for a stream that wasn't read in time.
 
     Example:
         >>> charge = microos.remote("billing.charge", returns=str)
@@ -211,8 +212,8 @@ class UncertainError(MicroosError):
 class RejectedError(MicroosError):
     """The request was rejected, and retrying it unchanged won't help.
 
-    `reason` is `bad_request`, `unknown_endpoint`, `cluster` or `version`; durable buckets also use
-    `no_data_dir` and `bucket_kind`.
+    `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
+    ended) or `needed` (a voter can't leave); buckets also use `no_data_dir` and `bucket_kind`.
 
     To reject a call, raise this class or your own subclass from a handler. The caller receives the
     subclass with its attributes if it has imported it, and otherwise the nearest base class that it
@@ -293,7 +294,8 @@ class RemoteError(MicroosError):
 
     If it failed with a microos error, for example from a nested call or a lock, `__cause__` is a
     copy of that error. `facts["type"]` names the original exception, and `facts["id"]` identifies
-    the callee's log record. `reason` is always `handler`.
+    the callee's log record. `reason` is `handler`, or `caller` if the iterator that the caller was
+    streaming to the handler raised an exception.
 
     Example:
         >>> math = microos.Service("math")
@@ -330,7 +332,8 @@ class LeaseLostError(MicroosError):
 class ProtocolError(MicroosError):
     """The base class for protocol violations.
 
-    `reason` is `remote` or `local`, depending on which side is at fault.
+    `reason` is `remote` or `local`, depending on which side is at fault, or `clock` if a peer's
+    version clock is implausibly far ahead.
 
     Example:
         >>> try:

@@ -123,22 +123,22 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """The number of members asked to probe indirectly after a missed ack (k in the SWIM paper)."""
 
     verifiers: _Count = 6
-    """The number of members that immediately probe a new suspect. They are its nearest
-    predecessors.
-    """
+    """The number of members (its nearest predecessors) that immediately probe a new suspect."""
 
     suspicion_factor: _Factor = 4.0
-    """Scales the minimum suspicion timeout, which is this × max(1, log10 n) × T for n members.
-    memberlist calls it the suspicion multiplier.
+    """The suspicion multiplier, as memberlist calls it. The minimum suspicion timeout for n members
+    is `suspicion_factor` × max(1, log10 n) × T.
     """
 
     refused_wait: _Seconds = 0.2
-    """The minimum number of seconds between a member's first refused connection and declaring it
-    dead for refusing connections.
+    """Seconds that a suspect has to refute, counted from its first refused connection, once other
+    members have confirmed that it refuses connections. After that, it is declared dead.
     """
 
     retransmit_factor: _Number = 3
-    """Each node transmits an update this × ceil(log2(n + 1)) times in a cluster of n members."""
+    """The retransmit multiplier. In a cluster of n members, each node transmits an update
+    `retransmit_factor` × ceil(log2(n + 1)) times.
+    """
 
     eager_delay: _Delay = 0.002
     """Seconds that a new update is delayed so that it can be batched with others."""
@@ -290,9 +290,7 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     """
 
     wait: _Wait = 15.0
-    """The default number of seconds to wait for a lock. Use 0 to try once, or inf to wait
-    forever.
-    """
+    """The default lock timeout, in seconds. Use 0 to try once, or inf to wait forever."""
 
     command_ttl: _Seconds = 60.0
     """The TTL in seconds of the session that a node uses for commands other than locks. Must be at
@@ -320,8 +318,7 @@ class EventSettings(Section, frozen=True, kw_only=True):
 
 
 class AuthSettings(Section, frozen=True, kw_only=True):
-    """Authentication with accounts and access tokens. Requires the `auth` extra and a cluster
-    secret.
+    """Authentication with accounts and tokens. Requires the `auth` extra and a cluster secret.
 
     Example:
         >>> settings = microos.Settings.lan(auth={"client_id": "billing", "token_ttl": 300.0})
@@ -340,8 +337,8 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     """
 
     scopes: tuple[str, ...] = ()
-    """The scopes to request for the service account's token. If empty, it gets all of the
-    account's.
+    """The scopes to request for the service account's token. If empty, the token carries all of the
+    account's scopes.
     """
 
     token_ttl: _TokenTtl = 900.0
@@ -367,9 +364,7 @@ class RingSettings(Section, frozen=True, kw_only=True):
     """Whether this node stores keys. If false, it can still use the keys stored on other nodes."""
 
     weight: _Weight = 1
-    """This node's relative share of the keys. A weight of 2 stores twice as many as a weight of
-    1.
-    """
+    """This node's relative share of the keys. Doubling the weight doubles its share."""
 
     zone: str = ""
     """This node's failure domain, such as a rack, host or availability zone. Voters and the
@@ -420,7 +415,8 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
     require_data_dir: bool = True
     """Whether durable buckets reject writes unless the voters have data directories. Turn it off
-    only in tests, as `microos.testing` does."""
+    only in tests, as `microos.testing` does.
+    """
 
     compare_interval: _Seconds = 5.0
     """Seconds between anti-entropy rounds, in which this node compares its keys with another
@@ -490,8 +486,9 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     """
 
     drain_timeout: _Delay | None = None
-    """Maximum number of seconds that a stopping node spends handing its data to other nodes. By
-    default there is no limit: it continues for as long as it makes progress."""
+    """The maximum number of seconds that a stopping node spends handing its data over to other
+    nodes. By default there is no limit: the handover continues for as long as it makes progress.
+    """
 
     stall_timeout: _Seconds = 30.0
     """Seconds without any progress after which a stopping node gives up handing over its data."""
@@ -507,8 +504,8 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     """
 
     sample: _Fraction = 0.01
-    """The fraction of requests whose traces are stored. With 0, only failed and slow requests
-    are.
+    """The sampling rate: the fraction of requests whose traces are stored. With 0, only the traces
+    of failed and slow requests are stored.
     """
 
     slow: _Seconds = 1.0
@@ -798,7 +795,9 @@ _REMOVED = (
     *("gossip.suspicion_ceiling_factor", "gossip.confirmations_wanted", "gossip.awareness_max"),
     "gossip.dial_timeout_min",
 )
-"""Former settings. They aren't typos, so suggesting a similar name would invite a wrong value."""
+"""Settings that have been removed. They aren't typos, so suggesting a similar name would be
+misleading.
+"""
 
 _SECTIONS: dict[str, Any] = {
     name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)

@@ -23,9 +23,7 @@ class Clock(Protocol):
         """Return the monotonic time in seconds."""
 
     def timer(self) -> float:
-        """Return a performance counter in seconds. It is cheaper than `now` but has another
-        origin.
-        """
+        """Return a performance counter in seconds: cheaper than `now`, with a different origin."""
 
     def wall(self) -> float:
         """Return the Unix time. The wall clock can jump, so don't use it for timeouts."""

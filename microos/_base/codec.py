@@ -28,9 +28,7 @@ ENCODE_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 
 
 def type_name(of: Any) -> str:
-    """Format a type as it is written in source code, such as `Cart`, `list[int]` or `int |
-    None`.
-    """
+    """Format a type as it is written in source code, such as `list[int]` or `int | None`."""
     if get_origin(of) is Annotated:  # Constraints have long reprs, and errors explain them anyway.
         return type_name(of.__origin__)
     return of.__name__ if isinstance(of, type) else str(of)

@@ -97,7 +97,9 @@ class DeadlineQueue(Generic[K]):
         assert len(self._buckets) <= self._buckets_max
 
     def _open(self, number: int) -> dict[K, None]:
-        """Create a bucket, first sweeping empty ones if their total has doubled since last time."""
+        """Create a bucket, first sweeping empty ones if the count has doubled since the last
+        sweep.
+        """
         if len(self._buckets) >= self._buckets_max:
             self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket}
             self._order = list(self._buckets)

@@ -59,7 +59,7 @@ Executor = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs a function in the application's thread on behalf of one of the node's tasks."""
 
 _in_caller: set[int] = set()
-"""The ids of the marked code objects, because a coroutine does not refer to its function."""
+"""The IDs of the marked code objects, because a coroutine does not refer to its function."""
 
 
 class _Caller(threading.local):
@@ -111,7 +111,7 @@ def in_node_now(function: Callable[[], object]) -> None:
 
 
 async def run_inline(function: Callable[[], R]) -> R:
-    """The executor of an application that shares its thread with the node."""
+    """Call `function` directly. This is the executor for trio applications."""
     return function()
 
 

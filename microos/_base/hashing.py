@@ -14,9 +14,7 @@ def u64(data: bytes) -> int:
 
 
 def secure_u64(data: bytes) -> int:
-    """Return a 64-bit BLAKE2b hash, for when an attacker must not find a second preimage in
-    time.
-    """
+    """Return a 64-bit BLAKE2b hash, for uses that need second-preimage resistance."""
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "big")
 
 

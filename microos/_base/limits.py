@@ -75,9 +75,7 @@ DESCRIPTORS_RESERVED = 64
 
 UDP_QUEUE = 4096
 INBOX = 16384
-"""The number of messages and requests queued for a driver. When it is full, datagrams are
-dropped.
-"""
+"""The number of messages and requests queued for a driver. At the limit, datagrams are dropped."""
 
 LOG_REQUESTS_MAX = INBOX // 2
 """The number of commands, and separately reads, that a member queues for the Raft log before it
@@ -103,7 +101,7 @@ by its hash.
 
 RECORD_MAX = 1 * MIB
 RECORDS_TOTAL = 128 * MIB
-"""The total size of the member records that a node holds. Any more have to wait for room."""
+"""The total size of the member records that a node holds. Further records wait for space."""
 
 USER_STATE_MAX = 200
 SERVICES_PER_NODE = 256
@@ -117,8 +115,8 @@ DOCUMENTS_BYTES_MAX = 64 * MIB
 """The total size of all config documents, which every node holds in memory and in each snapshot."""
 
 DOCUMENT_DEPTH_MAX = 64
-"""The nesting depth of maps and lists. Python's recursion limit can't serve instead, because how
-much of it is left depends on the caller.
+"""The nesting depth of maps and lists. We can't rely on Python's recursion limit, because the
+remaining stack depth depends on the caller.
 """
 
 AUDIT_RECORDS_MAX = 10_000
@@ -193,8 +191,8 @@ RPC_REASSEMBLY_TOTAL = 256 * MIB
 """The size of partially received arguments across all of a node's links."""
 
 RPC_REASSEMBLY_TIMEOUT = 60.0
-"""Partially received arguments are dropped after being idle for 0.5 to 1 times this many
-seconds.
+"""Partially received arguments are dropped after an idle time of up to this many seconds, and at
+least half of it.
 """
 
 STREAMS_MAX = 4096
@@ -259,8 +257,8 @@ EVENT_BATCH_BYTES = 512 * KIB
 EVENTS_PER_CHUNK = 32_768
 EVENT_CHUNKS_MAX = 4096
 EVENT_IDS_MAX = 1_000_000
-"""The number of explicit event IDs in the ten-minute deduplication window. Any more are
-rejected.
+"""The number of explicit event IDs in the ten-minute deduplication window. At the limit, events
+with new IDs are rejected.
 """
 
 EVENTS_IN_MEMORY = 64 * MIB
@@ -338,8 +336,8 @@ RING_REPLICAS = 3
 
 RING_MEMBERS_MAX = 512
 RING_WEIGHT_MAX = 16
-"""Placement computes one hash per slot for each unit of a node's weight, so this bounds its
-cost.
+"""The maximum weight of a node. Placement computes one hash per slot for each unit of weight, so
+this bounds its cost.
 """
 
 # The key-value store.

@@ -57,8 +57,8 @@ def pack_position(epoch: int, index: int) -> int:
     """Combine a cluster epoch and a Raft index into a number that is unique in the cluster.
 
     Args:
-        epoch: How many times the cluster has been created, recovered or restored, from 1 to 2**25 -
-            1.
+        epoch: How many times the cluster has been created, recovered or restored. It starts at 1
+            and is below 2**25.
         index: The Raft index, below 2**38. Entries start at 1, and 0 means no entry.
     """
     assert 0 < epoch < 1 << 25

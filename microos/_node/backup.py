@@ -62,7 +62,7 @@ class EventFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BackupIncomplete(msgspec.Struct, frozen=True):
-    """A stale backup of an observer lacks the durable buckets, which observers don't hold."""
+    """A stale backup was taken on an observer, so it lacks the durable buckets."""
 
     _logged_as = ("warning", "backup_incomplete")
 

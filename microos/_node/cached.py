@@ -210,9 +210,8 @@ async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     if node._portal.is_in_node_thread():
         return await coroutine
     # The node's own bridge won't do, because an async Django or Flask view has a blocking node.
-    from microos._portal.event_loop import (
-        run_from_any_loop,  # trio applications don't need asyncio.
-    )
+    # The import is deferred because trio applications don't need asyncio.
+    from microos._portal.event_loop import run_from_any_loop
 
     result: R = await run_from_any_loop(node._portal, coroutine)
     return result

@@ -158,12 +158,12 @@ def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[s
     It forwards them to `observe` if there is one, and otherwise logs those that matter to
     operators.
     """
-    notes = DiagnosticConverter()
+    converter = DiagnosticConverter()
 
-    def report(source: str, note: object) -> None:
+    def report(source: str, event: object) -> None:
         if observe is not None:
-            observe(source, note)
-        found = notes.record_of(source, note)
+            observe(source, event)
+        found = converter.record_of(source, event)
         if found is not None:
             log_node_event(found, emit=observe is None)
 
@@ -303,9 +303,9 @@ async def _run_member(
 ) -> None:
     """Run a shared directory's member alongside this process's own node until `body` returns."""
 
-    def observe_once(source: str, note: object) -> None:
+    def observe_once(source: str, event: object) -> None:
         if source not in ("gossip", "ring"):  # The process's own node already reports these.
-            observe(source, note)
+            observe(source, event)
 
     clock = SystemClock()
     runtime = system(clock, disk, observe_once, is_shared=True)

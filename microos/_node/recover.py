@@ -31,7 +31,7 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
     """
     disk = await SystemDisk.acquire(directory)
     try:
-        runtime = system(SystemClock(), disk, lambda source, note: None)
+        runtime = system(SystemClock(), disk, lambda source, event: None)
         return await recover_in_runtime(runtime, directory, confirmed=confirmed)
     finally:
         await disk.close()

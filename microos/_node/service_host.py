@@ -69,9 +69,7 @@ class ServiceHost:
             self._kernel.calls.serve(name, self._handlers[name])
 
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
-        """Wrap an endpoint that is already being served so that it can receive messages or
-        events.
-        """
+        """Wrap an endpoint that is already being served as a subscriber to messages or events."""
         second = [parameter.kind for parameter in endpoint.parameters[1:]]
         return MessageSubscriber(
             self._handlers[endpoint.name],

@@ -1,4 +1,4 @@
-"""Delivers logs, metrics and traces from a thread, so that a slow destination delays nothing.
+"""Delivers logs, metrics and traces from a thread, so that a slow destination never blocks.
 
     put ─▶ bounded queue ─▶ thread ─▶ send
 
@@ -31,8 +31,7 @@ FLUSH_TIMEOUT = 2.0
 
 LINGER = 0.02
 """Seconds to wait for more items before sending. Waking the thread for every log line would cost
-the
-application more than writing the line does.
+the application more than writing the line does.
 """
 
 RETRY_BACKOFF = Backoff(1.0, 60.0)
@@ -50,7 +49,7 @@ class BackgroundSender(Generic[T]):
         send: Delivers one item, and signals failure by raising any exception.
         on_failure: Called from the thread with the first exception after a success.
         capacity: The queue length at which new items are dropped.
-        attempts: How often to try each item. Above 1, every failure is followed by a backoff.
+        attempts: How many times to try an item. If above 1, each failure triggers a backoff.
         after_fork: Called in a forked child, before the sender restarts there with an empty queue.
             Without it, the sender doesn't run in children.
     """

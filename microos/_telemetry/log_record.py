@@ -47,7 +47,7 @@ def record_of(source: str, event: object) -> LogRecord | None:
     if logged_as is None or not isinstance(event, msgspec.Struct):
         return None
     level, name = logged_as
-    # If the application keeps nothing in memory, it loses nothing when all its workers restart.
+    # Losing in-memory data is harmless if none of it belongs to the application.
     level = level if getattr(event, "application_data", True) else "info"
     return record(level, f"{source}.{name}", _fields(event))
 
@@ -87,7 +87,7 @@ def _fields(event: msgspec.Struct) -> dict[str, Any]:
         if isinstance(value, msgspec.Struct) and type(value).__str__ is object.__str__:
             fields |= _fields(value)
         else:
-            # The converter shows the name of a node in place of its ID.
+            # Drop the suffix, because the converter replaces the ID with the node's name.
             fields["node" if name == "node_id" else name] = value
     return fields
 

@@ -45,8 +45,7 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
     """The span ID, 16 hex digits."""
     kind: str
     """`call`, `attempt`, `handler`, `publish`, `store`, `config`, `lock`, `commit` or `span`;
-    `server`
-    for an HTTP request; or, for a span from OpenTelemetry, its span kind in lowercase.
+    `server` for an HTTP request; or, for a span from OpenTelemetry, its span kind in lowercase.
     """
     name: str
     """The name of the operation. For a call, this is `service.function`."""

@@ -59,7 +59,9 @@ INTERNAL = "own"
 """The span kind for a node's internal work, which isn't part of any request."""
 
 NO_REQUEST = {INTERNAL, "commit"}
-"""Span kinds that never cause a trace to be stored. A node also commits changes of its own."""
+"""Span kinds that never cause a trace to be stored. `commit` is included because nodes also commit
+internal changes.
+"""
 
 SERVER = "server"
 """The span kind for incoming HTTP requests (`trace/_web.py`)."""
@@ -509,7 +511,7 @@ _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSet
 
 
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:
-    """Create a span that measures a `with` block.
+    """Return a new span, which measures the `with` block that you use it in.
 
     The span is a child of the current span, or starts a new trace if there is none. It can't be
     read back unless a node is open.

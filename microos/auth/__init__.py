@@ -1,6 +1,4 @@
-"""Authentication and authorization (`node.auth`): accounts, tokens, logins and the access
-policy.
-"""
+"""Authentication and authorization (`node.auth`): accounts, tokens, logins and access policy."""
 
 from typing import TYPE_CHECKING
 

@@ -35,7 +35,7 @@ class HttpChangeAuthorized(msgspec.Struct, frozen=True):
 
 
 class AuthDriver(Handle):
-    """Owns the parts behind `node.auth`.
+    """Owns the components behind `node.auth`.
 
     Args:
         name: The node's name.

@@ -92,8 +92,8 @@ class TokenIssuer:
         kernel = self._kernel
         return self._settings.issuer or f"{kernel.settings.cluster}:{kernel.local.cluster_id.hex()}"
 
-    def _leader_changed(self, note: LeaderChanged) -> None:
-        if note.leader is None:
+    def _leader_changed(self, event: LeaderChanged) -> None:
+        if event.leader is None:
             self._had_leader = self._clock.now()
 
     # Issuing.

@@ -195,9 +195,9 @@ class Logins(Handle):
 
 
 def login_of(refresh_token: str) -> str | None:
-    """Return the id of a refresh token's login, or None if the string is not a refresh token.
+    """Return the ID of a refresh token's login, or None if the string is not a refresh token.
 
-    Every service sees the login id in access tokens. The id is therefore a hash of the refresh
+    Every service sees the login ID in access tokens. The ID is therefore a hash of the refresh
     token's prefix, so that a service cannot forge a refresh token and thereby end the login.
     """
     start, dot, secret = refresh_token.partition(".")

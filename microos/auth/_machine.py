@@ -81,10 +81,12 @@ RETRY_WINDOW = 10
 """Seconds within which a client may retry a refresh."""
 
 LOGINS_PER_ACCOUNT = 100
-"""When the login table is full, accounts with more logins than this are evicted from first."""
+"""When the login table is full, eviction starts with accounts that have more logins than this."""
 
 LOGIN_ACTIONS = ("log in", "end login", "revoke token")
-"""Any user can cause these, so they have their own trail and cannot evict other records."""
+"""Any user can trigger these actions, so they get their own audit trail, where they can't evict
+other records.
+"""
 
 
 class _AuthState(msgspec.Struct, frozen=True, array_like=True):
@@ -260,10 +262,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
             raise _invalid_grant("the redirect URL or the PKCE verifier does not match the code")
-        if command.login in self.logins or command.login in self.revoked:
-            raise _invalid_grant(
-                "the new login has the same ID as an earlier one"
-            )  # IDs are random.
+        if command.login in self.logins or command.login in self.revoked:  # IDs are random.
+            raise _invalid_grant("the new login has the same ID as an earlier one")
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
         self._require_active(code.account, code.client)
         if len(self.logins) >= limits.LOGINS_MAX:

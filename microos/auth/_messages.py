@@ -75,9 +75,7 @@ class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
     """The digest of the current refresh token."""
     ends: LogTime
     previous: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """The digest of the previous refresh token, which is accepted once more until
-    `previous_ends`.
-    """
+    """The previous refresh token's digest, which is accepted once more until `previous_ends`."""
     previous_ends: LogTime = 0
 
 

@@ -1,6 +1,4 @@
-"""Generates cluster secrets for applications. Nodes get their randomness from the runtime
-instead.
-"""
+"""Generates cluster secrets for applications. Nodes use the runtime's entropy source instead."""
 
 from secrets import token_bytes
 

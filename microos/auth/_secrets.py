@@ -103,9 +103,7 @@ class GuessLimiter:
 
     def __init__(self) -> None:
         self._due: dict[tuple[str, bytes], float] = {}
-        """When each (account, network) pair's bucket will be empty, with the most recent failure
-        last.
-        """
+        """When each (account, network) pair's bucket will be empty, ordered by last failure."""
 
     def check(self, name: str, address: str, now: float) -> None:
         """Raise `OverloadedError` if a client has made too many failed attempts on an account."""

@@ -59,9 +59,7 @@ class UnknownKeyError(UnauthorizedError):
 
 
 def jose() -> Any:
-    """Import and return `joserfc`, raising an `ImportError` that names the extra if it's
-    missing.
-    """
+    """Import and return `joserfc`, or raise an `ImportError` that names the missing extra."""
     try:
         import joserfc.jwk
         import joserfc.jwt

@@ -187,8 +187,7 @@ class Config(Handle):
         secrets: Secrets = "decrypted",
         timeout: float = TIMEOUT,
     ) -> ConfigItem:
-        """Like `read`, but linearizable: the result reflects every write acknowledged before the
-        call.
+        """Like `read`, but linearizable: the result reflects every previously acknowledged write.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.

@@ -65,7 +65,7 @@ class ClusterDocuments:
         kernel.shutdown.add_handover("config", self._unclaimed)
 
     def require(self, operation: str, namespace: str, name: str) -> None:
-        """Raise an UnauthorizedError unless the policy allows this operation on a document."""
+        """Raise `UnauthorizedError` unless the policy allows this operation on a document."""
         if self._access.guards_data:
             self._access.require(operation, _resource(namespace, name))
 
@@ -132,12 +132,12 @@ class ClusterDocuments:
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
         require_str("reason", reason)
-        about = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
+        metadata = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
         if data is None:
-            return DeleteDocument(namespace, name, tuple(fields), *about)
+            return DeleteDocument(namespace, name, tuple(fields), *metadata)
         if fields:
-            return PatchDocument(namespace, name, tuple(fields), data, *about)
-        return PutDocument(namespace, name, data, *about)
+            return PatchDocument(namespace, name, tuple(fields), data, *metadata)
+        return PutDocument(namespace, name, data, *metadata)
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
         """Return the encoded value that `path` had in a version, or None if it had none.
@@ -210,8 +210,8 @@ class ClusterDocuments:
             new = reencrypt_secrets(old, keyring, entropy)
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
-                about = item.version, self._author(), stamp, "re-encrypt with the new secret"
-                command = PutDocument(*item.key, encode_in_order(new), *about)
+                metadata = item.version, self._author(), stamp, "re-encrypt with the new secret"
+                command = PutDocument(*item.key, encode_in_order(new), *metadata)
                 with suppress(ConflictError):  # The concurrent change has used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
 

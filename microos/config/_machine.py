@@ -197,7 +197,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         return _document_after(command, current)
 
     def version_of(self, namespace: str, name: str) -> Version:
-        """Return how often a document has changed, including deletes, or 0 if it never existed."""
+        """Return a document's version, which counts deletes too, or 0 if it never existed."""
         return self._latest((namespace, name)).version
 
     def history(self, namespace: str, name: str) -> tuple[StoredDocument, ...]:
@@ -257,7 +257,7 @@ def _validate(command: ConfigCommand) -> None:
     """Reject a command that is invalid regardless of the state."""
     path = () if isinstance(command, PutDocument) else command.path
     if not command.name or not all(path) or (isinstance(command, PatchDocument) and not path):
-        raise RejectedError("config: a path needs a name and no empty part")
+        raise RejectedError("config: a path must start with a name and have no empty parts")
     if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
             f"config: a path is limited to {limits.CONFIG_PATH_LENGTH} characters; shorten it"

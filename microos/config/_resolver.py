@@ -117,7 +117,7 @@ class ConfigResolver:
     def documents_with(
         self, name: str, document: bytes, environment: LocalSource
     ) -> list[bytes] | None:
-        """Like `encode_documents`, but as if the cluster's document `name` were `document`.
+        """Like `documents_of`, but as if the cluster's document `name` were `document`.
 
         Return None if that document only applies to other nodes.
         """

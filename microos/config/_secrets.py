@@ -1,6 +1,6 @@
 """Secrets in config documents, encrypted with a key derived from the cluster secret.
 
-    {"password": {"microos.sealed": key id + nonce + ciphertext}}
+    {"password": {"microos.sealed": key ID + nonce + ciphertext}}
 
 A secret is only decrypted in the process that reads it. The Raft log, snapshots, history, audit
 trail and CLI output contain either the ciphertext or the placeholder `(secret)`.

@@ -145,9 +145,7 @@ class Value(Handle, Generic[T]):
         self._valid = b""
         """The last valid value, encoded, or empty if there hasn't been one."""
         self._last_error = ""
-        """The validation error last reported for the current value, so that it is logged only
-        once.
-        """
+        """The validation error last reported for the current value, to avoid logging it twice."""
 
     @property
     def current(self) -> T:

@@ -70,9 +70,7 @@ class PointStore:
         self._newest = HistoryPoint()
 
     def point_at(self, time: float) -> HistoryPoint:
-        """Return the point that covers the Unix time `time`, completing the previous one if
-        needed.
-        """
+        """Return the point that covers the Unix time `time`, finalizing any earlier one."""
         begin = _start_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
@@ -98,9 +96,7 @@ class PointStore:
                     long[begin] = msgspec.msgpack.encode(merged)
 
     def read(self, query: HistoryQuery) -> list[tuple[int, bytes]]:
-        """Return (start, point) pairs, using finer points for time that no coarse one covers
-        yet.
-        """
+        """Return (start, point) pairs, using finer points where no coarse one exists yet."""
         found: list[tuple[int, bytes]] = []
         after = self._begin - LENGTHS[0] if query.is_live else 0
         for number in range(PERIODS.index(query.period), -1, -1):
@@ -170,9 +166,7 @@ class History(Handle):
             self._sample()
 
     def _sample(self) -> None:
-        """Record the activity since the last sample. This takes about 1 ms for 50 busy
-        endpoints.
-        """
+        """Record the activity since the last sample. This takes about 1 ms per 50 endpoints."""
         now, used = self._clock.now(), cpu_time()
         point = self._points.point_at(self._clock.wall() - (now - self._sampled) / 2)
         point.cpu += used - self._cpu

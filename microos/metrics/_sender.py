@@ -29,9 +29,7 @@ class PeriodicExporter:
         raise NotImplementedError
 
     def _skip(self, families: list[Family]) -> None:
-        """Exclude these values from future exports in a forked child, since the parent sends
-        them.
-        """
+        """Exclude these values from a forked child's exports, since the parent sends them."""
         raise NotImplementedError
 
     def __enter__(self) -> Self:

@@ -66,9 +66,7 @@ class StatsdEncoder:
         self._new_histograms: dict[Key, dict[int, int]] = {}
 
     def mark_sent(self) -> None:
-        """Mark the last `lines` as delivered. Otherwise, their deltas carry over to the next
-        call.
-        """
+        """Mark the last `lines` as delivered, so that their deltas aren't sent again."""
         self._counters, self._histograms = self._new_counters, self._new_histograms
 
     def lines(self, families: Iterable[Family]) -> Iterator[str]:

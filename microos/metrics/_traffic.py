@@ -110,7 +110,7 @@ class Reports(msgspec.Struct, frozen=True):
     time: float
     """When the reports were collected, as Unix time on the requesting node's clock."""
     clock: float
-    """The same instant on that node's monotonic clock, for comparison with `Member.since`."""
+    """The same instant on that node's monotonic clock, for comparison with a member's `since`."""
     nodes: dict[str, Report]
     """Each node's report, keyed by node name."""
     missing: tuple[str, ...]

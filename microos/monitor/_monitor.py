@@ -44,7 +44,7 @@ DROPPED = (CANCELLED, "UncertainError")
 
 
 GRACE_PERIODS = 10
-"""Extra probe periods to allow, since members also probe others and messages get lost."""
+"""Extra probe periods to allow for other probes and for packet loss."""
 
 
 class FoundChecks(msgspec.Struct, frozen=True):

@@ -259,7 +259,7 @@ class Process:
         return [found["service"] for found in self.ask("services")]
 
     def ring(self) -> dict[str, Any]:
-        """Return the ring's status, as printed by `microos ring --json`."""
+        """Return the ring's status, as printed by `microos ring show --json`."""
         found: dict[str, Any] = self.ask("ring")
         return found
 

@@ -54,7 +54,7 @@ SEARCH = "microos.traces.search"
 """The internal endpoint that returns the traces that match a `TraceQuery`."""
 
 MATCH_ENDPOINT = "microos.traces.match"
-"""The endpoint at which every node returns the trace IDs that start with a prefix."""
+"""The internal endpoint that returns a node's trace IDs that start with a prefix."""
 
 FORGET = "microos.traces.forget"
 """The internal endpoint that deletes a trace from a node's memory."""

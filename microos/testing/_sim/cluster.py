@@ -74,7 +74,7 @@ class ClusterMachine(NodeMachine):
         self.opened = trio.Event()
         self.stop = trio.Event()
         self.program: MakeAdapter = in_own_loop
-        """How this machine runs event handlers and leader tasks, as of its next start."""
+        """Creates the adapter for event handlers and leader tasks at this machine's next start."""
         self.changes: dict[str, Any] = {}
         """This machine's setting overrides, which take effect at its next start."""
 
@@ -185,7 +185,7 @@ class Cluster:
         self._rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
         self._seeds = tuple(f"{m.ip}:{PORT}" for m in self._machines[:seeds])
         self._departed: dict[str, None] = {}
-        """The ids of the nodes that left cleanly and haven't returned."""
+        """The IDs of the nodes that left cleanly and haven't returned."""
         self._error: Exception | None = None
         self._first = nodes if first is None else first
         self._nursery: trio.Nursery | None = None

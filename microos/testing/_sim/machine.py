@@ -42,9 +42,7 @@ class SimulatedMachine:
         self.fsync_failed = False
         """Whether an fsync has failed, which means that the current process will exit."""
         self.is_faulty = False
-        """Whether its processes sometimes send malformed messages
-        (`tests/sim/faulty_member.py`).
-        """
+        """Whether its processes send some malformed messages (`tests/sim/faulty_member.py`)."""
         self.chance = sim.random(f"{self.name}/disk")
 
     @property

@@ -177,7 +177,7 @@ class MemoryHost:
         try:
             return (Address(str(ipaddress.ip_address(host)), port),)
         except ValueError:
-            raise OSError(f"expected a known name, got {host!r}") from None
+            raise OSError(f"cannot resolve the host name {host!r}") from None
 
     def crash(self, *, silent: bool = False) -> None:
         """Kill the process and close its sockets. Unless `silent`, its streams are reset."""
@@ -371,7 +371,7 @@ class _Dial:
         if not self._done:
             self._done = True
             self._error = ConnectionRefusedError(
-                errno.ECONNREFUSED, f"no process listens at {self._to}"
+                errno.ECONNREFUSED, f"nothing is listening on {self._to}"
             )
             self._host.gate(self._lot.unpark_all)
 

@@ -78,9 +78,7 @@ class SimulatedNetwork:
         self.sim = sim
         self.fault_profile = fault_profile
         self.horizon = 0
-        """The simulated time at which the fault-free tail starts. Earlier packets arrive by
-        then.
-        """
+        """The simulated time at which faults stop. All earlier packets arrive by then."""
         self._distances: dict[tuple[str, str], int] = {}
         """The extra latency of each link, in nanoseconds."""
         self._cuts: dict[tuple[str, str], int] = {}

@@ -58,9 +58,7 @@ class SimulatedProcess:
         return self._entropy.randbytes(size)
 
     async def run(self, main: Callable[[SimulatedProcess], Awaitable[None]]) -> None:
-        """Run the process. An exception fails the simulation run, unless the process has
-        crashed.
-        """
+        """Run the process. Unless it has crashed, an exception fails the simulation run."""
         try:
             with self._scope:
                 await main(self)

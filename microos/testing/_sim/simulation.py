@@ -31,7 +31,7 @@ SECOND = 1_000_000_000
 MILLISECOND = 1_000_000
 
 TIME_MAX = (1 << 23) * SECOND
-"""The upper bound of simulated time. Below it, each nanosecond is a distinct float of seconds."""
+"""The upper bound of simulated time. Below it, a float in seconds has nanosecond resolution."""
 
 FAULT, ORDINARY = 0, 1
 
@@ -218,7 +218,7 @@ def exponential(bits: int, mean: int) -> int:
 
 
 def _exponential_table() -> tuple[int, ...]:
-    """Return -ln((i + ½) / 4096) in units of 2**-24. Decimal logarithms are equal everywhere."""
+    """Return -ln((i + ½) / 4096) in units of 2**-24, using `Decimal` for portable results."""
     size = 1 << TABLE_BITS
     context = Context(prec=12)
     return tuple(int(context.ln(Decimal(2 * i + 1) / (2 * size)) * -TABLE_ONE) for i in range(size))
