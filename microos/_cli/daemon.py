@@ -280,7 +280,7 @@ def _run(
     import trio
 
     from microos._cluster.statistics import QueueStatistics
-    from microos._node.node import in_own_loop
+    from microos._node.node import same_loop_adapter
     from microos._node.open import opener
     from microos.service._service import Service
 
@@ -315,7 +315,7 @@ def _run(
         """Run the node until it receives a signal, leaves the cluster or fails."""
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             open_node = opener(external, (), settings, (), None, False, may_share=False)
-            async with open_node(in_own_loop) as node:
+            async with open_node(same_loop_adapter) as node:
                 node._kernel.telemetry.add_queues(queues)
                 for name, release in services:
                     if "://" not in release:

@@ -69,11 +69,11 @@ R = TypeVar("R")
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-MakeAdapter = Callable[[Portal, BlockingFrontEnd], Adapter]
+AdapterFactory = Callable[[Portal, BlockingFrontEnd], Adapter]
 """Creates the adapter that runs the application's callbacks."""
 
 
-def in_own_loop(portal: Portal, threads: BlockingFrontEnd) -> Adapter:
+def same_loop_adapter(portal: Portal, threads: BlockingFrontEnd) -> Adapter:
     return SameLoopAdapter()
 
 
@@ -126,7 +126,7 @@ class Node(Handle):
         kernel: Kernel,
         services: Sequence[Service] = (),
         middleware: Sequence[Callable[..., Any]] = (),
-        make_adapter: MakeAdapter = in_own_loop,
+        make_adapter: AdapterFactory = same_loop_adapter,
     ) -> None:
         self._kernel = kernel
         self._token = trio.lowlevel.current_trio_token()
@@ -380,7 +380,7 @@ class Node(Handle):
         idempotent: bool,
         timeout: float,
         only: InstanceSelector | None,
-        lasts: float = math.inf,
+        stream_timeout: float = math.inf,
     ) -> Coroutine[Any, Any, bytes] | Stream[bytes]:
         """Call an endpoint with plain values, returning the result or each item as JSON.
 
@@ -393,7 +393,7 @@ class Node(Handle):
         contract = JsonContract(endpoint, idempotent=idempotent, yields=yields)
         if not yields:
             return self.router._call(contract, arguments, timeout=timeout, only=only)
-        call = partial(self.router._call, contract, arguments, timeout=lasts, only=only)
+        call = partial(self.router._call, contract, arguments, timeout=stream_timeout, only=only)
         return self._stream(endpoint, codec_of(bytes, endpoint), call)
 
     @in_caller

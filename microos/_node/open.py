@@ -37,7 +37,7 @@ from microos._cluster.workers.sharing import DirectorySharing
 from microos._cluster.workers.siblings import SiblingRegistry
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
-from microos._node.node import MakeAdapter, Node, in_own_loop
+from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._portal.node_thread import check_system
 from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk
@@ -111,7 +111,7 @@ def open(
         TypeError: If one of `services` is not a `Service`.
     """
     open_for = opener(services, seeds, settings, middleware, observe, client)
-    return cast(AbstractAsyncContextManager[Node, None], open_for(in_own_loop))
+    return cast(AbstractAsyncContextManager[Node, None], open_for(same_loop_adapter))
 
 
 def opener(
@@ -123,7 +123,7 @@ def opener(
     client: bool,
     *,
     may_share: bool = True,
-) -> Callable[[MakeAdapter], AbstractAsyncContextManager[Node]]:
+) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
     """Validate the arguments of `open`, and return a function that opens the node.
 
     Args:
@@ -178,7 +178,7 @@ async def _open_system(  # det: closed by its own `async with`
     middleware: Sequence[Callable[..., Any]],
     must_connect: bool,
     may_share: bool,
-    make_adapter: MakeAdapter,
+    make_adapter: AdapterFactory,
 ) -> AsyncIterator[Node]:
     if not trio.lowlevel.in_trio_run():
         raise RuntimeError(
@@ -365,7 +365,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     settings: Settings,
     services: Sequence[Service] = (),
     middleware: Sequence[Callable[..., Any]] = (),
-    make_adapter: MakeAdapter = in_own_loop,
+    make_adapter: AdapterFactory = same_loop_adapter,
     *,
     stop: bool = False,
     has_socket: bool = False,

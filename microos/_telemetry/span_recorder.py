@@ -58,7 +58,7 @@ CANCELLED = "cancelled"
 INTERNAL = "own"
 """The span kind for a node's internal work, which isn't part of any request."""
 
-NO_REQUEST = {INTERNAL, "commit"}
+NON_REQUEST_KINDS = {INTERNAL, "commit"}
 """Span kinds that never cause a trace to be stored. `commit` is included because nodes also commit
 internal changes.
 """
@@ -200,7 +200,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             # Don't keep the headers alive for as long as the buffered span.
             trace.propagated = EMPTY
             is_notable = trace.is_retained or took >= recorder.slow
-            if (is_notable or trace.is_sampled) and self._kind not in NO_REQUEST:
+            if (is_notable or trace.is_sampled) and self._kind not in NON_REQUEST_KINDS:
                 recorder.keep(trace.id, is_sample=not is_notable)
         if self._durations is not None:
             self._durations.add(self.name, self.error, took)
@@ -272,7 +272,7 @@ class SpanRecorder:
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
         """The completed blocks, oldest first."""
-        self.kept: dict[str, list[Span]] = {}
+        self.retained: dict[str, list[Span]] = {}
         """Retained traces and their spans so far, until `trace/_traces.py` takes them."""
         self.dropped = 0
         """The number of traces that should have been retained but exceeded the limits."""
@@ -368,12 +368,16 @@ class SpanRecorder:
         self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
         self._counted_at = now
         needed = 1.0 + (BURST / 2 if is_sample else 0.0)
-        if id in self.kept or self._allowed < needed or len(self.kept) >= limits.TRACES_WAITING:
-            self.dropped += id not in self.kept
+        if (
+            id in self.retained
+            or self._allowed < needed
+            or len(self.retained) >= limits.TRACES_WAITING
+        ):
+            self.dropped += id not in self.retained
             return
         self._allowed -= 1.0
         # Copy the spans now, because a busy node may evict them soon.
-        self.kept[id] = self.read([id])
+        self.retained[id] = self.read([id])
 
     def read(self, traces: Collection[str]) -> list[Span]:
         """Return the spans of `traces`. Over the limit, failed and root spans take priority."""
@@ -387,7 +391,11 @@ class SpanRecorder:
         ]
         if len(found) > limits.TRACE_SPANS_MAX:
             found.sort(key=lambda span: (not span.error, span._parent != span._trace.parent))
-        return [ended for span in found[: limits.TRACE_SPANS_MAX] for ended in self._ended(span)]
+        return [
+            ended
+            for span in found[: limits.TRACE_SPANS_MAX]
+            for ended in self._finished_spans(span)
+        ]
 
     def close(self) -> None:
         """Discard all spans once the node has stopped.
@@ -420,8 +428,8 @@ class SpanRecorder:
             is_first = not span._parent or (
                 span._kind == SERVER and span._parent == span._trace.parent
             )
-            if is_first and span._kind not in NO_REQUEST and accept(span):
-                found.append(next(self._ended(span)))
+            if is_first and span._kind not in NON_REQUEST_KINDS and accept(span):
+                found.append(next(self._finished_spans(span)))
                 if len(found) == limit:
                     break
         return found
@@ -432,7 +440,7 @@ class SpanRecorder:
         spans = (span for _, spans in blocks for span in reversed(spans))
         return next((span for span in spans if span._parent == outer._id), None)
 
-    def _ended(self, span: OpenSpan) -> Iterator[Span]:
+    def _finished_spans(self, span: OpenSpan) -> Iterator[Span]:
         """Yield the finished form of a span, followed by one span for each of its attempts."""
         trace = span._trace
         service = self.service

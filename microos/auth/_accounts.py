@@ -131,7 +131,7 @@ class Accounts(Handle):
         account = with_properties(account, scopes, redirects, metadata)
         chosen = self._driver.new_secret() if secret is None else secret
         account = await self._with_secret(account, chosen)
-        await self._log.submit(CreateAccount(self._log.about(), account), timeout)
+        await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
         return chosen
 
     async def update(
@@ -178,7 +178,7 @@ class Accounts(Handle):
         if is_administrator(current) and not is_administrator(account):
             self._require_other_admin(current.name)
         ends = bool(secret is not None or disabled or set(current.scopes) - set(account.scopes))
-        await self._log.submit(UpdateAccount(self._log.about(), account, ends), timeout)
+        await self._log.submit(UpdateAccount(self._log.audit_context(), account, ends), timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
         """Delete an account and invalidate its tokens.
@@ -193,7 +193,7 @@ class Accounts(Handle):
         """
         name = normalize_name(name)
         self._require_other_admin(name)
-        await self._log.submit(DeleteAccount(self._log.about(), name), timeout)
+        await self._log.submit(DeleteAccount(self._log.audit_context(), name), timeout)
 
     async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
         """Check an account's credentials, and return the account if they are correct.

@@ -162,7 +162,9 @@ class Auth(Handle):
             raise UnauthorizedError(
                 f"the token belongs to {owner!r}, not to {client!r}", reason="unauthorized_client"
             )
-        await self._log.submit(RevokeAccess(self._log.about(client or ""), id, name), timeout)
+        await self._log.submit(
+            RevokeAccess(self._log.audit_context(client or ""), id, name), timeout
+        )
 
     async def token(self, *, timeout: float = TIMEOUT) -> str:
         """Return the access token of this node's service account (`auth.client_id`).

@@ -81,7 +81,7 @@ class TokenIssuer:
         self._log = log
         self.tokens = tokens.TokenCodec(log.machine, self.name, services, self._clock.wall)
         self._looking_for_key = trio.Lock()
-        self._looked_for_key = -inf
+        self._last_key_lookup = -inf
         self._had_leader = -inf
         """The last time at which this node is known to have had a leader."""
         kernel.telemetry.follow(LeaderChanged, self._leader_changed)
@@ -191,9 +191,9 @@ class TokenIssuer:
     async def rotate(self, timeout: float) -> None:
         """Create a new signing key and make it the current one."""
         newest = next(reversed(self._log.machine.keys), "")
-        about = self._log.about()
-        key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), about.time)
-        await self._log.submit(AddSigningKey(about, key, newest), timeout)
+        audit_context = self._log.audit_context()
+        key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), audit_context.time)
+        await self._log.submit(AddSigningKey(audit_context, key, newest), timeout)
 
     async def _reencrypt(self) -> None:
         """Rotate the signing key if it is encrypted with an earlier cluster secret."""
@@ -211,7 +211,7 @@ class TokenIssuer:
         except tokens.UnknownKeyError:
             async with self._looking_for_key:
                 # Rate-limit lookups: new keys are rare, but anyone can forge an unknown key ID.
-                if self._clock.now() >= self._looked_for_key + KEY_LOOKUP_INTERVAL:
-                    self._looked_for_key = self._clock.now()
+                if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
+                    self._last_key_lookup = self._clock.now()
                     await self._log.catch_up()
             return self.tokens.verify(token)

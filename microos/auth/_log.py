@@ -41,7 +41,7 @@ class AuthLog:
         self._is_current = False
         """Whether the last attempt succeeded."""
 
-    def about(self, by: str = "") -> AuditContext:
+    def audit_context(self, by: str = "") -> AuditContext:
         """Return the audit context for a command that is submitted now.
 
         Args:

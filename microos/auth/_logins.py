@@ -90,7 +90,7 @@ class Logins(Handle):
             challenge,
             valid_from=user.valid_from,
         )
-        await self._log.submit(IssueCode(self._log.about(user.name), record), timeout)
+        await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
         return code
 
     async def exchange(
@@ -122,7 +122,7 @@ class Logins(Handle):
         login = login_of(refresh)
         assert login is not None
         command = ExchangeCode(
-            self._log.about(client),
+            self._log.audit_context(client),
             digest,
             client,
             redirect,
@@ -153,7 +153,11 @@ class Logins(Handle):
         await self._require_known(lambda: login in self._machine.logins, "refresh token")
         refresh = f"{token.partition('.')[0]}.{next}"
         command = RefreshLogin(
-            self._log.about(client), client, login, tokens.digest(token), tokens.digest(refresh)
+            self._log.audit_context(client),
+            client,
+            login,
+            tokens.digest(token),
+            tokens.digest(refresh),
         )
         return await self._grant(command, refresh, issuer, timeout)
 

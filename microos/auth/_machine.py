@@ -211,7 +211,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case RefreshLogin():
                 return self._refresh(command, now)
             case RevokeAccess(_, id, account):
-                self._end(id, account, now)
+                self._revoke(id, account, now)
                 self._log(command, "revoke token", account)
                 return AuthCommandApplied()
 
@@ -257,7 +257,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if code.login:
             if code.login in self.logins:
                 self._log(command, "end login", code.account, "its code was used again")
-            self._end(code.login, code.account, now)
+            self._revoke(code.login, code.account, now)
             raise _invalid_grant("the code was used before, so its login was ended")
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
@@ -296,7 +296,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             )
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
-            self._end(login.id, login.account, now)
+            self._revoke(login.id, login.account, now)
             self._log(command, "end login", login.account, "an old refresh token was used again")
             raise _invalid_grant("the refresh token was used before, so its login was ended")
         self._require_active(login.account, login.client)
@@ -318,7 +318,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             if account is None or account.is_disabled:
                 raise _invalid_grant(f"the account {name!r} is disabled or deleted")
 
-    def _end(self, id: str, name: str, now: int) -> None:
+    def _revoke(self, id: str, name: str, now: int) -> None:
         """Revoke an access token, or a login with all of its tokens.
 
         Args:
@@ -362,7 +362,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
 
     def _log(self, command: AuthCommand, action: str, target: str, details: str = "") -> None:
         trail = self.login_audit if action in LOGIN_ACTIONS else self.audit
-        trail.append(command.about.record(self.revision, action, target, details))
+        trail.append(command.audit_context.record(self.revision, action, target, details))
 
     # Snapshots and invariants.
 

@@ -102,14 +102,14 @@ class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
 class CreateAccount(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create an account, provided that its name is not taken."""
 
-    about: AuditContext
+    audit_context: AuditContext
     account: StoredAccount
 
 
 class UpdateAccount(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Replace an account, provided that its version is unchanged."""
 
-    about: AuditContext
+    audit_context: AuditContext
     account: StoredAccount
     """The new state. Its `version` is the version that it is expected to replace."""
     ends_tokens: bool = False
@@ -119,14 +119,14 @@ class UpdateAccount(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class DeleteAccount(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Delete an account, and invalidate its tokens and logins."""
 
-    about: AuditContext
+    audit_context: AuditContext
     name: Name
 
 
 class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Make a new signing key the current one."""
 
-    about: AuditContext
+    audit_context: AuditContext
     key: SigningKey
     after: Text
     """The ID of the key to replace. If that is no longer current, the command has no effect."""
@@ -135,31 +135,31 @@ class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Add a rule, unless an identical one exists."""
 
-    about: AuditContext
+    audit_context: AuditContext
     rule: Rule
 
 
 class RemoveRule(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    about: AuditContext
+    audit_context: AuditContext
     number: Number
 
 
 class SetPolicyMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    about: AuditContext
+    audit_context: AuditContext
     mode: Mode
 
 
 class IssueCode(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Store the authorization code for a user who has just logged in."""
 
-    about: AuditContext
+    audit_context: AuditContext
     code: AuthorizationCode
 
 
 class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Exchange a code for a login."""
 
-    about: AuditContext
+    audit_context: AuditContext
     digest: Digest
     """The digest of the code."""
     client: Name
@@ -174,7 +174,7 @@ class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
 class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """Rotate a refresh token. Reusing an old one ends the login, apart from a single retry."""
 
-    about: AuditContext
+    audit_context: AuditContext
     client: Name
     login: Name
     refresh: Digest
@@ -184,7 +184,7 @@ class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
 class RevokeAccess(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """Revoke an access token, or a login with all of its tokens."""
 
-    about: AuditContext
+    audit_context: AuditContext
     id: Name
     account: Text = ""
     """The token's account, for the audit trail."""

@@ -97,7 +97,7 @@ class AccessPolicy(Handle):
 
     async def _add(self, rule: Rule, timeout: float) -> Rule:
         check_resource(rule.resource)
-        result = await self._log.submit(AddRule(self._log.about(), rule), timeout)
+        result = await self._log.submit(AddRule(self._log.audit_context(), rule), timeout)
         assert isinstance(result, AuthCommandApplied)
         return msgspec.structs.replace(rule, number=result.number)
 
@@ -111,7 +111,7 @@ class AccessPolicy(Handle):
         Raises:
             RejectedError: If there is no such rule.
         """
-        await self._log.submit(RemoveRule(self._log.about(), number), timeout)
+        await self._log.submit(RemoveRule(self._log.audit_context(), number), timeout)
 
     async def set_mode(self, mode: Mode, *, timeout: float = TIMEOUT) -> None:
         """Set the enforcement mode for the whole cluster.
@@ -134,7 +134,7 @@ class AccessPolicy(Handle):
                 "no account has the scope 'admin', so nobody could change the policy afterward; "
                 "create one with `microos account create NAME --scope admin`"
             )
-        await self._log.submit(SetPolicyMode(self._log.about(), mode), timeout)
+        await self._log.submit(SetPolicyMode(self._log.audit_context(), mode), timeout)
 
     @any_thread
     def explain(

@@ -59,7 +59,9 @@ class SecretChecker:
     async def hashed(self, secret: str) -> str:
         """Return the hash of a new secret."""
         async with self._hashes:
-            return await self._work(passwords.hash_secret, secret, self._kernel.runtime.entropy)
+            return await self._run_in_thread(
+                passwords.hash_secret, secret, self._kernel.runtime.entropy
+            )
 
     async def authenticate(self, name: str, secret: str, address: str | None) -> StoredAccount:
         """Return the account if the secret is correct. See `Accounts.authenticate`."""
@@ -87,12 +89,12 @@ class SecretChecker:
             if address is not None:
                 self._guesses.check(name, address, self._clock.now())
             hash = "" if account is None else account.secret
-            matches = await self._work(passwords.verify_secret, secret, hash)
+            matches = await self._run_in_thread(passwords.verify_secret, secret, hash)
             if not (matches or address is None):
                 self._guesses.record_failure(name, address, self._clock.now())
             return matches
 
-    async def _work(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""
         result: T = await self._kernel.runtime.work(partial(function, *arguments))
         return result

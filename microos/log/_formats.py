@@ -84,7 +84,7 @@ def message_of(record: logging.LogRecord) -> StructuredMessage:
     )
 
 
-def record_of_node(found: LogRecord) -> logging.LogRecord:
+def to_logging_record(found: LogRecord) -> logging.LogRecord:
     """Convert a node's log entry to a `logging` record."""
     fields = dict(found.fields)
     traceback = fields.pop("traceback", None)

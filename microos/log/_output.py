@@ -35,8 +35,8 @@ from microos.log._formats import (
     ConsoleFormatter,
     EcsFormatter,
     add_ids,
-    record_of_node,
     snapshot_record,
+    to_logging_record,
 )
 from microos.log._logger import RATE, StructuredMessage, level_number, set_rate
 from microos.log._recent import recent
@@ -183,7 +183,7 @@ class BackgroundHandler(logging.Handler):
 
 def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
     """Buffer a node's event for `node.logs` and, if `emit` is set, pass it to `logging`."""
-    record = record_of_node(event)
+    record = to_logging_record(event)
     add_ids(record)
     setattr(record, IDENTITY, identity.copy())
     recent.add(record)

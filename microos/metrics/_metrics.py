@@ -240,7 +240,7 @@ class Metrics(Handle):
                     and isinstance(sample.value, Distribution)
                 ):
                     found = endpoints.setdefault(endpoint, EndpointCalls())
-                    _with_outcome(found, outcome).merge(sample.value)
+                    _distribution_for_outcome(found, outcome).merge(sample.value)
         return ServiceCalls(dict(sorted(endpoints.items())), missing)
 
     async def _exchange(self, name: str, timeout: float) -> tuple[list[Family], tuple[str, ...]]:
@@ -334,7 +334,7 @@ class Metrics(Handle):
         yield _counter("events", "Rare internal events, by name.", found.counters.items(), "event")
 
 
-def _with_outcome(calls: EndpointCalls, outcome: str) -> Distribution:
+def _distribution_for_outcome(calls: EndpointCalls, outcome: str) -> Distribution:
     if outcome == "ok":
         return calls.success
     was_dropped = isinstance(error_from_name(outcome, "", ""), UnavailableError)

@@ -400,7 +400,7 @@ class Traces(Handle):
 
     def _take_retained(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
         """Take the retained traces from the recorder, grouped by the node that will store them."""
-        kept = self._recorder.kept
+        kept = self._recorder.retained
         by_owner: dict[NodeId, dict[str, list[Span]]] = {}
         for id in list(kept):
             if owners := self._owners_of(id):
@@ -417,7 +417,7 @@ class Traces(Handle):
     def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
         # Requeue the traces, so that the next owner gets them.
         if isinstance(outcome, MicroosError):
-            self._recorder.kept.update(traces)
+            self._recorder.retained.update(traces)
 
     async def _leave(self) -> None:
         """Send the remaining retained traces to their owners before the node leaves."""

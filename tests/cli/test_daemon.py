@@ -21,7 +21,7 @@ from microos._telemetry.identity import identity
 from microos._telemetry.log_record import DiagnosticConverter
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberUpdated
 from microos.gossip.members import MemberState
-from microos.log._formats import ConsoleFormatter, EcsFormatter, record_of_node
+from microos.log._formats import ConsoleFormatter, EcsFormatter, to_logging_record
 from microos.log._output import LogOutput, StandardStream
 from microos.settings import Settings
 
@@ -102,7 +102,7 @@ def formatted(formatter: logging.Formatter, *notes: object) -> list[str]:
     identity.clear()
     converter = DiagnosticConverter()
     events = [converter.record_of("gossip", note) for note in notes]
-    records = [record_of_node(event) for event in events if event is not None]
+    records = [to_logging_record(event) for event in events if event is not None]
     for record in records:
         record.created, record.msecs, record.process = NOW.timestamp(), 678.0, 7
     return [formatter.format(record) for record in records]

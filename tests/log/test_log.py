@@ -28,7 +28,7 @@ from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord
 from microos.log import _file as log_file
 from microos.log import _output as output
-from microos.log._formats import ConsoleFormatter, EcsFormatter, message_of, record_of_node
+from microos.log._formats import ConsoleFormatter, EcsFormatter, message_of, to_logging_record
 
 
 @dataclass
@@ -552,12 +552,12 @@ def test_the_log_file_of_a_node_is_opened_as_soon_as_possible(
     destination = log_file.RotatingLogFile(file, 1_000_000, log_file.DAY)
     handler = output.BackgroundHandler([output.LogOutput(EcsFormatter({}), destination)])
     for number in range(3):
-        handler.handle(record_of_node(LogRecord("info", "node.ready", {"number": number})))
+        handler.handle(to_logging_record(LogRecord("info", "node.ready", {"number": number})))
         while handler.outputs[0].sender.dropped == number:
             pass
     file.parent.mkdir()
     monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
-    handler.handle(record_of_node(LogRecord("info", "node.left", {})))
+    handler.handle(to_logging_record(LogRecord("info", "node.left", {})))
     handler.stop()
 
     messages = [json.loads(line)["message"] for line in file.read_text().splitlines()]

@@ -94,7 +94,7 @@ class Layer:
     def _enter_quiet_tail(self) -> None:
         """Enter the quiet tail: clear all faults and start all nodes."""
         timeout = int(self.config.raft.election_timeout_max * SECOND)
-        self.network.calm(tail_fault_profile(timeout))
+        self.network.clear_faults(tail_fault_profile(timeout))
         self.config = with_quiet_tail(self.config, timeout)
         for machine in self.machines:
             for kind in ("stall", "full", "sync_error"):

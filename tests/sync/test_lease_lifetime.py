@@ -51,7 +51,7 @@ class Shop:
     def __init__(self, front_end: FrontEnd, **until: float) -> None:
         settings = Settings.local(sync={"ttl": TTL}, shutdown={"grace_period": GRACE})
         self.cluster = Cluster(3, settings=settings, seeds=1, first=1, services=self._services)
-        self.cluster.machines[OLD].program = self._attach
+        self.cluster.machines[OLD].adapter_factory = self._attach
         self._front_end: FrontEnd = front_end
         self.runs: dict[tuple[str, int], Run] = {}
         self.origin = 1e9

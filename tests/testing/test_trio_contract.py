@@ -91,10 +91,10 @@ def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
 
     async def main() -> None:
         sim.at(SECOND, clock.scope.cancel)
-        before = clock.asked
+        before = clock.idle_count
         for _ in range(50):
             await trio.lowlevel.checkpoint()
-        asked.append(clock.asked - before)
+        asked.append(clock.idle_count - before)
         with clock.scope:
             await trio.sleep_forever()
 

@@ -74,7 +74,7 @@ async def call(
                 (*ordered,),
                 idempotent=False,
                 timeout=timeout_s,
-                lasts=timeout_s,
+                stream_timeout=timeout_s,
                 only=None,
             )
             if isinstance(called, Stream):

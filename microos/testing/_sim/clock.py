@@ -43,7 +43,7 @@ class SimulationClock(trio.abc.Clock):
         """Returns the names of the blocked tasks, for deadlock reports."""
         self.main_ended = False
         """Whether the main task has exited. Simulated time stands still while trio shuts down."""
-        self.asked = 0
+        self.idle_count = 0
         """The number of times that trio has found no runnable task."""
 
     def start_clock(self) -> None:
@@ -58,7 +58,7 @@ class SimulationClock(trio.abc.Clock):
         Raising here would crash trio, so an exception from an event fails the run instead. This
         only raises if tasks are still ignoring cancellation 10 seconds after the run failed.
         """
-        self.asked += 1
+        self.idle_count += 1
         if self.main_ended:
             return 0.0
         sim = self._sim

@@ -16,7 +16,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from microos._node.node import MakeAdapter, Node, in_own_loop
+from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.service._service import Service
@@ -73,7 +73,7 @@ class ClusterMachine(NodeMachine):
         """The mean fsync latency, in nanoseconds."""
         self.opened = trio.Event()
         self.stop = trio.Event()
-        self.program: MakeAdapter = in_own_loop
+        self.adapter_factory: AdapterFactory = same_loop_adapter
         """Creates the adapter for event handlers and leader tasks at this machine's next start."""
         self.changes: dict[str, Any] = {}
         """This machine's setting overrides, which take effect at its next start."""
@@ -107,7 +107,7 @@ class ClusterMachine(NodeMachine):
         cluster = self.cluster
         services = cluster._services(self.number)
         async with open_in_runtime(
-            runtime, self.settings(), services, cluster._middleware, self.program
+            runtime, self.settings(), services, cluster._middleware, self.adapter_factory
         ) as node:
             self.node = node
             self.opened.set()
@@ -201,7 +201,7 @@ class Cluster:
             AssertionError: If a node fails, or the scenario takes longer than `within` seconds of
                 virtual time.
         """
-        self._sim.at(int(within * SECOND), lambda: self._too_long(within))
+        self._sim.at(int(within * SECOND), lambda: self._fail_on_timeout(within))
         simulate(self._sim, lambda: self._main(scenario))
         if self._error is not None:
             raise self._error
@@ -211,7 +211,7 @@ class Cluster:
     def _record(self, number: int, boot: int, source: str, what: object) -> None:
         """Receive a node's diagnostic event. The checkers in microos's own tests override this."""
 
-    def _too_long(self, within: float) -> None:
+    def _fail_on_timeout(self, within: float) -> None:
         self._sim.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
 
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
@@ -433,7 +433,7 @@ class Cluster:
     def heal(self) -> None:
         """Undo all partitions and broken links."""
         self._hub.rejected.clear()
-        self._rules.calm(self._rules.fault_profile)
+        self._rules.clear_faults(self._rules.fault_profile)
 
     def set_fault_profile(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
         """Set the packet loss and latency of every link.

@@ -99,7 +99,7 @@ class SimulatedNetwork:
         self._cuts[key] = self._cuts.get(key, 0) + 1
 
     def mend(self, sender: str, receiver: str) -> None:
-        """Undo one `cut`. Does nothing if `calm` has removed it already."""
+        """Undo one `cut`. Does nothing if `clear_faults` has removed it already."""
         key = (sender, receiver)
         left = self._cuts.get(key, 1) - 1
         if left:
@@ -130,7 +130,7 @@ class SimulatedNetwork:
         key = (sender, receiver)
         self._clogs[key] = max(until, self._clogs.get(key, 0))
 
-    def calm(self, fault_profile: FaultProfile) -> None:
+    def clear_faults(self, fault_profile: FaultProfile) -> None:
         """Remove all cuts and clogs, and use `fault_profile` from now on."""
         self._cuts.clear()
         self._clogs.clear()

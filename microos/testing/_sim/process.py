@@ -82,9 +82,9 @@ class SimulatedProcess:
         self.gate.kill()
         self._scope.cancel()
         if not self.ended:
-            self.sim.after(GRACE, self._check_gone)
+            self.sim.after(GRACE, self._check_tasks_exited)
 
-    def _check_gone(self) -> None:
+    def _check_tasks_exited(self) -> None:
         if not self.ended:
             self.sim.fail(
                 "exception",
