@@ -234,7 +234,7 @@ class Sync(Handle):
         if not (ttl > 0 and math.isfinite(ttl)):
             raise ValueError(f"ttl must be positive and finite, got {ttl}")
         if not wait >= 0:
-            raise ValueError(f"wait must not be negative, got {wait}; use inf to wait forever")
+            raise ValueError(f"wait must be at least 0, got {wait}; use inf to wait forever")
         if not (isinstance(limit, int) and 1 <= limit <= limits.LOCK_OWNERS_MAX):
             raise ValueError(
                 f"limit must be an integer from 1 to {limits.LOCK_OWNERS_MAX}, got {limit!r}"
