@@ -65,26 +65,26 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
         recorder.span("span", "work")._end()
 
     assert limits.SPANS_MAX - BLOCK_SIZE <= len(recorder.spans) <= limits.SPANS_MAX
-    assert len(recorder.kept) == 5  # The other half is reserved for failures.
+    assert len(recorder.retained) == 5  # The other half is reserved for failures.
     for _ in range(10):
         recorder.span("span", "work")._end(OSError("the disk is full"))
-    assert len(recorder.kept) == 10
+    assert len(recorder.retained) == 10
     monkeypatch.setattr(recorder, "now", lambda: 1.0)
     recorder._allowed = 1e9
     for _ in range(limits.TRACES_WAITING):
         recorder.span("span", "work")._end(OSError("the disk is full"))
         recorder._allowed = 1e9
-    assert len(recorder.kept) == limits.TRACES_WAITING
+    assert len(recorder.retained) == limits.TRACES_WAITING
 
 
 def test_a_commit_of_the_node_itself_stores_no_trace() -> None:
     recorder = new_recorder(sample=1.0)
 
     recorder.span("commit", "commit")._end(OSError("there is no leader"))
-    assert recorder.kept == {}
+    assert recorder.retained == {}
     with recorder.span("span", "work"):
         recorder.span("commit", "commit")._end(OSError("there is no leader"))
-    assert len(recorder.kept) == 1
+    assert len(recorder.retained) == 1
 
 
 async def test_tasks_inherit_the_span_and_never_mix_spans_up(

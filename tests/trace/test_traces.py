@@ -331,7 +331,7 @@ def test_traces_that_cannot_be_stored_cause_no_further_ones() -> None:
         await trio.sleep(180.0)
 
         assert cluster[0].statistics().counters["traces.lost"] == 1
-        assert cluster[0]._kernel.telemetry.recorder.kept == {}
+        assert cluster[0]._kernel.telemetry.recorder.retained == {}
 
     run_cluster(scenario, 3, seed=67, services=shop)
 
