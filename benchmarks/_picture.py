@@ -1,8 +1,8 @@
-"""Draws the README's speed chart from the saved results of `client_vs_peers.py`.
+"""Draws the README's throughput chart from the saved results of `client_vs_peers.py`.
 
-    python benchmarks/_picture.py
+    python benchmarks/_chart.py
 
-This writes results/ratios.svg. Every benchmark with `--save` does so too.
+This writes results/ratios.svg, as does running a comparison with `--save`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ RESULT_LINE = re.compile(r"^(\S+) +(\d+)/s +(\d+)/s .* (\S+):\w+$", re.MULTILINE
 
 
 class Bar(msgspec.Struct, frozen=True):
-    """The operations per second of microos and of one peer."""
+    """The throughput of microos and of one peer, in operations per second."""
 
     ours: int
     peer: int
@@ -64,7 +64,7 @@ class Bar(msgspec.Struct, frozen=True):
 
 
 def bars() -> dict[str, Bar]:
-    """Return each saved claim with its fastest peer."""
+    """Return a bar for each saved claim, comparing it with its fastest peer."""
     text = (RESULTS / "client_vs_peers.txt").read_text(encoding="utf-8")
     found: dict[str, Bar] = {}
     for claim, ours, peer, name in RESULT_LINE.findall(text):

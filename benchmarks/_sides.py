@@ -1,9 +1,9 @@
-"""Shared code of the comparisons: running two systems alternately, medians, and the result table.
+"""The harness for comparison benchmarks: interleaved rounds, medians and the result table.
 
-A side is a system under load. Its servers run all the time. Its client is a process that reads
-lines `IN_FLIGHT SECONDS [OPERATION]` from standard input and responds to each with a `Round` as
-JSON. The sides run alternately, so that other load on the machine affects both. Only ratios within
-one run are meaningful.
+A "side" is one of the systems under test. Its servers run for the whole benchmark. Its load
+generator is a process that reads `IN_FLIGHT SECONDS [OPERATION]` lines from stdin and responds to
+each with a JSON-encoded `Round`. The sides take turns, so that background load on the machine
+affects both alike. Only ratios within a single run are meaningful.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ SEED = 1
 
 
 Work = Callable[[int], Awaitable[object]]
-"""Performs operation number n once."""
+"""Performs the nth operation."""
 
 
 class Round(msgspec.Struct, frozen=True):
-    """The result of one round of one side."""
+    """The throughput and latency of one side in one round."""
 
     per_second: float
     p50_ms: float
@@ -42,7 +42,7 @@ class Round(msgspec.Struct, frozen=True):
 
 
 class Side(Protocol):
-    """A system that is ready to be measured."""
+    """A system under test that is ready to be measured."""
 
     name: str
 
@@ -50,7 +50,7 @@ class Side(Protocol):
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """Two sides and the number of operations in flight."""
+    """One row of the result table: two sides, compared at a given concurrency."""
 
     name: str
     ours: str
@@ -59,7 +59,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class Figures(msgspec.Struct, frozen=True):
-    """The result of one claim: the medians over all rounds for both sides."""
+    """The measurements for one claim: each side's medians over all rounds."""
 
     claim: Claim
     ours: Round
@@ -71,7 +71,7 @@ class Figures(msgspec.Struct, frozen=True):
 
 
 def summarize(latencies: list[float], seconds: float) -> Round:
-    """Return the result of a round with these latencies [s]."""
+    """Compute a round's throughput and percentiles from its latencies, given in seconds."""
     ordered = sorted(latencies)
     percentiles = [ordered[int(share * (len(ordered) - 1))] * 1000 for share in (0.5, 0.99)]
     return Round(len(ordered) / seconds, *percentiles)
@@ -85,7 +85,7 @@ def median_of(rounds: list[Round]) -> Round:
     )
 
 
-# In the client process.
+# The load generator process.
 
 
 async def repeat_work(
@@ -107,17 +107,19 @@ def print_round(done: Round) -> None:
 
 
 Begin = Callable[..., AbstractAsyncContextManager[Work]]
-"""Returns a block that lasts for one round. It gets the round's operation, if that is named."""
+"""Returns a context manager that spans one round. Receives the operation's name, if there is
+one.
+"""
 
 
 def always(work: Work) -> Begin:
-    """Return the blocks of rounds that need no preparation."""
+    """Return a `RoundSetup` for rounds that need no preparation."""
     return lambda: nullcontext(work)
 
 
 async def serve_rounds_with_trio(begin: Begin) -> None:
-    """Run the rounds requested on standard input until it is closed."""
-    import trio  # Imported here because the clients of other libraries do not need it.
+    """Run the rounds requested on stdin until EOF."""
+    import trio  # Deferred, because the load generators for other libraries don't need it.
 
     while line := await trio.to_thread.run_sync(sys.stdin.readline):
         in_flight, seconds = line.split()
@@ -131,8 +133,8 @@ async def serve_rounds_with_trio(begin: Begin) -> None:
 
 
 async def serve_rounds_with_asyncio(begin: Begin) -> None:
-    """The same for clients that use asyncio."""
-    import asyncio  # Imported here because our own client does not need it.
+    """Like `serve_rounds_with_trio`, but for asyncio clients."""
+    import asyncio  # Deferred, because the trio load generators don't need it.
 
     while line := await asyncio.to_thread(sys.stdin.readline):
         in_flight, seconds, *operation = line.split()
@@ -149,7 +151,7 @@ async def serve_rounds_with_asyncio(begin: Begin) -> None:
 def serve_rounds_with_threads(
     works: Callable[[int], object] | Mapping[str, Callable[[int], object]],
 ) -> None:
-    """The same for clients that block. Only one operation is in flight."""
+    """Like `serve_rounds_with_trio`, but for blocking clients, with one operation in flight."""
     while line := sys.stdin.readline():
         in_flight, seconds, *operation = line.split()
         work = works if callable(works) else works[operation[0]]
@@ -164,11 +166,11 @@ def serve_rounds_with_threads(
         print_round(summarize(latencies, started - begun))
 
 
-# In the main process.
+# The main process.
 
 
 class Worker:
-    """A side whose client is a separate process."""
+    """A side whose load generator is a separate process."""
 
     def __init__(self, name: str, process: subprocess.Popen[bytes], operation: str = "") -> None:
         self.name = name
@@ -176,7 +178,7 @@ class Worker:
         self._operation = operation
 
     def doing(self, operation: str) -> Worker:
-        """Return the side for one of several operations that this process offers."""
+        """Return a side that runs one of this process's named operations."""
         return Worker(self.name, self._process, operation)
 
     def round(self, in_flight: int, seconds: float) -> Round:
@@ -186,7 +188,9 @@ class Worker:
         self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
-            raise RuntimeError(f"expected a round of {self.name}, found the end of its client")
+            raise RuntimeError(
+                f"the load generator for {self.name} exited before reporting a round"
+            )
         return msgspec.json.decode(line, type=Round)
 
 
@@ -206,19 +210,21 @@ def running(
 
 
 def worker(stack: ExitStack, folder: Path, script: str, name: str, *arguments: str) -> Worker:
-    """Start `script --worker name arguments…` as the client of a side."""
+    """Start `script --worker name arguments…` as a side's load generator."""
     command = [sys.executable, script, "--worker", name, *arguments]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     return Worker(name, stack.enter_context(running(command, folder / name, **pipes)))
 
 
 def server(stack: ExitStack, folder: Path, script: str, name: str, *arguments: str) -> None:
-    """Start `script --worker name arguments…` as a server; wait until it prints a line."""
+    """Start `script --worker name arguments…` as a server, and wait for its first line of
+    output.
+    """
     command = [sys.executable, script, "--worker", name, *arguments]
     process = stack.enter_context(running(command, folder / name, stdout=subprocess.PIPE))
     assert process.stdout is not None
     if not process.stdout.readline():
-        raise RuntimeError(f"expected {name} to start, found its end; see {folder / name / 'log'}")
+        raise RuntimeError(f"{name} exited during startup; see {folder / name / 'log'}")
 
 
 def free_ports(count: int) -> list[int]:
@@ -243,7 +249,7 @@ def measure(
     """
     for name, side in sides.items():
         most = max(claim.in_flight for claim in claims if name in (claim.ours, claim.peer))
-        side.round(most, min(1.0, seconds))  # Warm up connections and code.
+        side.round(most, min(1.0, seconds))  # Warm up.
     found: dict[Claim, tuple[list[Round], list[Round]]] = {c: ([], []) for c in claims}
     for number in range(rounds):
         our_rounds: dict[str, Round] = {}
@@ -310,7 +316,7 @@ def run(
     figures: Callable[[int, float, Callable[[str], None]], list[Figures]],
     seconds: float = 2.0,
 ) -> int:
-    """Parse the command line, measure, and print the results; return the exit code."""
+    """Parse the command line, run the benchmark, print the results and return the exit code."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument(
         "--quick", action="store_true", help="run 2 short rounds instead of 5 long ones"

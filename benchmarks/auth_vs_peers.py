@@ -1,21 +1,20 @@
-"""Compare the cost of access control with that of peers.
+"""The overhead of authentication and authorization, compared with casbin and joserfc.
 
     python benchmarks/auth_vs_peers.py [--save]
 
 | claim | measured | peer | goal |
 |---|---|---|---|
-| `auth.decision` | a decision with 1,000 rules, for requests that repeat | casbin | at most 0.01 |
-| `auth.decision.new` | the same for a request that was never made before | casbin | at most 0.1 |
-| `auth.verify` | check a token for the first time | joserfc alone | at most 1.3 |
-| `auth.verify.cached` | check a token again | joserfc alone | at most 0.01 |
-| `rpc.token.64` | a call with a scope and a token, 64 at a time | one without | at most 1.05 |
+| `auth.decision` | a policy decision with 1,000 rules, for repeated requests | casbin | ≤ 0.01 |
+| `auth.decision.new` | the same with a cold cache | casbin | ≤ 0.1 |
+| `auth.verify` | verifying a token for the first time | plain joserfc | ≤ 1.3 |
+| `auth.verify.cached` | verifying a cached token | plain joserfc | ≤ 0.01 |
+| `rpc.token.64` | 64 concurrent calls with a scope and a token | calls without | ≤ 1.05 |
 
-Both sides run alternately in one thread. `ratio` is our time divided by that of the peer.
+The two sides take turns in a single thread, and `ratio` is our time divided by the peer's. Requests
+come from 50 accounts and 10 services, and are skewed toward a few endpoints. For `rpc.token.64`,
+both nodes run in this process and their combined CPU time is measured.
 
-The requests come from 50 accounts and 10 services, and a few endpoints get most of them. For
-`rpc.token.64`, both nodes run in this process, and the processor time of both is counted.
-
-Needs casbin (`pip install --group bench`).
+Requires casbin (`pip install --group bench`).
 """
 
 from __future__ import annotations
@@ -60,10 +59,10 @@ def row(name: str, ours: list[float], theirs: list[float], goal: float) -> str:
 
 
 def measure(name: str, ours: Step, theirs: Step, goal: float, repeats: tuple[int, int]) -> str:
-    """Return a line of the table.
+    """Time both sides and return the table row.
 
     Args:
-        repeats: Steps per round, of each side.
+        repeats: The number of steps per round for our side and for the peer.
     """
     times: tuple[list[float], list[float]] = [], []
     for _ in range(ROUNDS):
@@ -72,7 +71,7 @@ def measure(name: str, ours: Step, theirs: Step, goal: float, repeats: tuple[int
     return row(name, *times, goal)
 
 
-# Decisions.
+# Policy decisions.
 
 MODEL = """
 [request_definition]
@@ -89,7 +88,7 @@ m = g(r.sub, p.sub) && keyMatch(r.src, p.src) && keyMatch(r.obj, p.obj)
 
 
 def decisions() -> list[str]:
-    """Return the lines about decisions."""
+    """Measure policy decisions and return the table rows."""
     chance = random.Random(SEED)
     scopes = [f"scope{n}" for n in range(20)]
     accounts = {f"user{n}": frozenset(chance.sample(scopes, 4)) for n in range(50)}
@@ -147,7 +146,7 @@ def _effect(rule: Rule) -> str:
 
 
 def tokens() -> list[str]:
-    """Return the lines about the verification of tokens."""
+    """Measure token verification and return the table rows."""
     machine, keyring = AuthMachine(), Keyring((KEY,), "bench")
     key = new_key(os.urandom, keyring, 0)
     account = StoredAccount("ann", scopes=("read", "write"), version=1)
@@ -178,7 +177,7 @@ def tokens() -> list[str]:
 bench = microos.Service("bench")
 CALLS = 640
 CALL_ROUNDS = 80
-"""Many short ones, because other load on the machine changes all the time."""
+"""Many short rounds even out the machine's fluctuating background load."""
 IN_FLIGHT = 64
 
 
@@ -193,7 +192,7 @@ async def protected(data: bytes) -> bytes:
 
 
 async def calls() -> str:
-    """Return the line about calls."""
+    """Measure authenticated calls and return the table row."""
     settings = microos.Settings.local(secret=format_key(KEY))
     times: dict[bool, list[float]] = {True: [], False: []}
 

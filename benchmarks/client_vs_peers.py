@@ -4,7 +4,7 @@
 
 These are the rows of the README's chart; `make chart` installs the peers and redraws it. microos
 runs as the guides recommend: three `microos-node` daemons with data directories, and applications
-that join with `client=True`. All asyncio processes use uvloop, and values have 100 bytes.
+that join with `client=True`. All asyncio processes use uvloop, and values are 100 bytes.
 
 | claim | microos | peers |
 |---|---|---|
@@ -245,7 +245,7 @@ async def nats_client(port: str) -> None:
     await serve_rounds(**call_operations(lambda data: connection.request("echo", data, timeout=5)))
 
 
-# The run.
+# The main process.
 
 Program = Callable[[str], Coroutine[Any, Any, None] | None]
 
@@ -265,11 +265,11 @@ CLIENTS: dict[str, tuple[Program, str]] = {
     "aiohttp": (aiohttp_client, "http"),
     "nats": (nats_client, "nats"),
 }
-"""By name: the main function of each process, and which address it gets as its argument."""
+"""Maps each process name to its entry point and the address that it receives as its argument."""
 
 
 def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
-    # The logs are kept if the run fails.
+    # The logs are left behind if the run fails.
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     redis, nats, grpc, http, *nodes = map(str, free_ports(7))
     seeds = ",".join(f"{HOST}:{port}" for port in nodes)

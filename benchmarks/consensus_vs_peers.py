@@ -1,21 +1,21 @@
-"""Durable writes of 256 bytes through consensus, and a lock, compared with etcd in the same run.
+"""Durable 256-byte writes and a contended lock through Raft, compared with etcd in the same run.
 
     python benchmarks/consensus_vs_peers.py [--quick] [--json] [--save]
 
     ours   3 processes, each a node with a data directory; the leader's own process is the caller
     peer   3 etcd processes with data directories on the same disk; a gRPC client of the leader
 
-Each system runs as in real use: microos is embedded, etcd is a server. Both run all the time and
-are measured alternately, so that other load on the machine affects both. A put is acknowledged when
-a majority has it on disk. It is `node.config.set` in microos and `KV/Put` in etcd.
+Each system is deployed as it would be in production: microos embedded, and etcd as a server. Both
+keep running and are measured in turn, so that background load affects them alike. A put
+(`node.config.set` in microos, `KV/Put` in etcd) is acknowledged once a majority has it on disk.
 
 | claim | measured |
 |---|---|
-| `raft.put.sequential` | one put after the other |
+| `raft.put.sequential` | sequential puts |
 | `raft.put.64` | 64 concurrent puts |
-| `lock.handover.16` | 16 callers take the same lock again and again |
+| `lock.handover.16` | 16 callers contending for one lock |
 
-Needs `etcd` (Debian: etcd-server) and grpcio (`pip install --group bench`).
+Requires `etcd` (Debian: etcd-server) and grpcio (`pip install --group bench`).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from microos.settings import Settings
 
 VALUE_SIZE = 256
 KEYS = 1000
-"""The keys are written in turn, so that the state stays small."""
+"""Writes cycle through this many keys, so that the state stays small."""
 
 CLAIMS = (
     Claim("raft.put.sequential", "ours", "etcd", 1),
@@ -64,7 +64,7 @@ CLAIMS = (
 )
 
 START = 60.0
-"""Longest wait for a leader after the start [s]."""
+"""Seconds to wait for a leader after startup."""
 
 
 def value() -> str:
@@ -72,7 +72,7 @@ def value() -> str:
 
 
 class Part:
-    """A system, as one claim uses it."""
+    """A side that runs one workload against one of the systems."""
 
     def __init__(self, name: str, run: Callable[[int, float], Round]) -> None:
         self.name = name
@@ -82,15 +82,15 @@ class Part:
         return self._run(in_flight, seconds)
 
 
-# Ours: this script runs again as a member and reads requests from standard input.
+# microos. Each member is another instance of this script, controlled through stdin.
 
 
 async def member(settings: Settings) -> None:
-    """Run a node. For each line `WORK IN_FLIGHT SECONDS`, run a round and print its result.
+    """Run a node. For each `WORK IN_FLIGHT SECONDS` line, run a round and print its result.
 
-    The line `leader` asks whether this node is the leader.
+    For the line `leader`, print whether this node is the leader.
     """
-    import trio  # Imported here because the process that measures etcd does not need it.
+    import trio  # Deferred, because the process that measures etcd doesn't need it.
 
     import microos
 
@@ -128,7 +128,7 @@ async def member(settings: Settings) -> None:
 
 
 class Ours:
-    """Three members. The work is done in the process of the current leader."""
+    """Three members. The load is generated in the current leader's process."""
 
     def __init__(self, folder: Path, ports: list[int], stack: ExitStack) -> None:
         seeds = ",".join(f"127.0.0.1:{port}" for port in ports)
@@ -158,7 +158,7 @@ class Ours:
             for process in self._members:
                 if json.loads(self._request(process, "leader")):
                     return process
-        raise TimeoutError(f"expected a leader of ours within {START:g} s, found none")
+        raise TimeoutError(f"microos elected no leader within {START:g} s")
 
     @staticmethod
     def _request(process: subprocess.Popen[bytes], order: str) -> bytes:
@@ -169,11 +169,11 @@ class Ours:
         return process.stdout.readline() or b"false"
 
 
-# The peer: etcd, with a minimal protobuf encoding.
+# etcd, with a minimal protobuf codec.
 
 
 def field(number: int, content: bytes) -> bytes:
-    """Return a protobuf field of bytes. Number and length must fit the short messages used here."""
+    """Encode a length-delimited protobuf field. Only small field numbers and lengths work."""
     assert len(content) < 1 << 14
     low, high = len(content) & 0x7F, len(content) >> 7
     size = bytes([low | 0x80, high]) if high else bytes([low])
@@ -181,7 +181,7 @@ def field(number: int, content: bytes) -> bytes:
 
 
 def integer(number: int, value: int) -> bytes:
-    """Return a protobuf field of an integer."""
+    """Encode a varint protobuf field."""
     encoded = bytearray([number << 3])
     while value > 0x7F:
         encoded.append(value & 0x7F | 0x80)
@@ -209,7 +209,7 @@ def fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
         if tag & 7 == 0:
             yield tag >> 3, varint()
         else:
-            assert tag & 7 == 2, f"expected an integer or bytes, found wire type {tag & 7}"
+            assert tag & 7 == 2, f"expected an integer or bytes, got wire type {tag & 7}"
             size = varint()
             yield tag >> 3, message[position : position + size]
             position += size
@@ -246,7 +246,7 @@ class Etcd:
             grant = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
             acquire = channel.unary_unary("/v3lockpb.Lock/Lock")
             release = channel.unary_unary("/v3lockpb.Lock/Unlock")
-            # The first call connects. Each caller needs a lease of its own.
+            # The first call also connects. Each caller needs its own lease.
             granted = [dict(fields(await grant(integer(1, 60)))) for _ in range(in_flight)]
 
             async def put(number: int) -> object:
@@ -269,7 +269,7 @@ class Etcd:
             return summarize(latencies, time.perf_counter() - started)
 
     async def _leader(self) -> int:
-        """Return the client port of the leader, whose status names itself as the leader."""
+        """Return the client port of the member that reports itself as the leader."""
         until = time.monotonic() + START
         while time.monotonic() < until:
             for port in self._clients:
@@ -283,10 +283,10 @@ class Etcd:
                 assert isinstance(header, bytes)
                 if answer.get(4) and answer.get(4) == dict(fields(header)).get(2):
                     return port
-        raise TimeoutError(f"expected a leader of etcd's within {START:g} s, found none")
+        raise TimeoutError(f"etcd elected no leader within {START:g} s")
 
 
-# The run.
+# The main process.
 
 
 def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
@@ -317,7 +317,7 @@ def main() -> int:
     etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
     about = machine(etcd.splitlines()[0])
     return run(
-        "Compare durable puts of microos and etcd.", "consensus_vs_peers.txt", about, figures
+        "Compare durable writes in microos and etcd.", "consensus_vs_peers.txt", about, figures
     )
 
 

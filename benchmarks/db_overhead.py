@@ -1,18 +1,18 @@
-"""Reads and searches through a node, compared with the bare driver in the same run.
+"""The overhead of database reads and searches through a node, compared with the bare driver.
 
     python benchmarks/db_overhead.py [--quick] [--json] [--save]
 
-    node    another process serves the database; this one reads records through its table handle
-    driver  the program itself uses `sqlite3` or `psycopg` in eight worker threads
+    node    another process serves the database, and this one reads through a table handle
+    driver  the application uses `sqlite3` or `psycopg` directly, in eight worker threads
 
 | claim | operation | goal for the node |
 |---|---|---|
-| `db.KIND.read.1` | read a record of 100 bytes | at most 0.5 ms longer at the median |
-| `db.KIND.read.64` | the same, 64 at once | at least 0.6 of the driver's rate |
-| `db.sqlite.search.1` | find 100 of 100,000 records by a field | at most 50 ms at the median |
+| `db.KIND.read.1` | read a 100-byte record | adds at most 0.5 ms to the median |
+| `db.KIND.read.64` | the same, 64 concurrently | at least 60% of the driver's throughput |
+| `db.sqlite.search.1` | find 100 of 100,000 records by a field | a median of at most 50 ms |
 
-Both sides use one SQLite file or one PostgreSQL server, and decode what they read.
-`tests/servers/fetch` provides PostgreSQL.
+Both sides use the same SQLite file or PostgreSQL server, and both decode what they read. Run
+`tests/servers/fetch` to download PostgreSQL.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ RECORD: dict[str, str | int] = {"customer": "ann", "total": 12, "note": "x" * 60
 THREADS = 8
 
 CUSTOMERS, ORDERS = 1000, 100
-"""Each customer has so many orders in the table that is searched."""
+"""The search table has `ORDERS` orders for each customer."""
 
 KINDS = ("sqlite", "postgresql")
 
@@ -68,7 +68,7 @@ CLAIMS = (*READS, Claim("db.sqlite.search.1", "search by node", "search by drive
 
 @dataclass
 class Order:
-    """A record of the table that is searched."""
+    """A record in the search table."""
 
     customer: str
     total: int
@@ -83,7 +83,7 @@ def customer(number: int) -> str:
 
 
 def write_orders(url: str) -> None:
-    """Fill the table that is searched."""
+    """Populate the search table."""
     backend = open_backend(url, 1)
     backend.prepare("found", {"customer": "text"})
     for first in range(0, CUSTOMERS * ORDERS, CUSTOMERS):
@@ -190,7 +190,7 @@ def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[
                 inner = folder / kind
                 inner.mkdir()
                 server(stack, inner, __file__, "serving", port, url)
-                # The first round of `node` writes the records, which `driver` reads as well.
+                # The `node` worker writes the records first, and `driver` reads the same ones.
                 by_node = worker(stack, inner, __file__, "node", port, "read")
                 by_node.round(1, 0.1)
                 sides[f"{kind} by node"] = by_node
@@ -214,7 +214,7 @@ def main() -> int:
         WORKERS[sys.argv[2]](*sys.argv[3:])
         return 0
     about = machine(f"SQLite {sqlite3.sqlite_version}")
-    return run("Compare reads through a node and by the driver.", "db_overhead.txt", about, figures)
+    return run("Measure the overhead of database access.", "db_overhead.txt", about, figures)
 
 
 if __name__ == "__main__":

@@ -1,22 +1,22 @@
-"""Durable events compared with Redis Streams, and messages compared with NATS, in the same run.
+"""Durable events compared with Redis Streams, and pub/sub compared with NATS, in the same run.
 
     python benchmarks/event_vs_peers.py [--quick] [--json] [--save]
 
-    ours    three members in three processes, each with a data directory; the leader is the caller,
-            as in consensus_vs_peers.py. The callers of the last two claims are clients
-    redis   one redis-server that writes each entry to the disk (`appendfsync always`)
-    nats    one nats-server; its publisher and its subscriber are two processes, as with ours
+    ours    three member processes with data directories; the leader generates the load, as in
+            consensus_vs_peers.py, except that client nodes do so for the last two claims
+    redis   one redis-server that fsyncs every entry (`appendfsync always`)
+    nats    one nats-server; as with microos, the publisher and subscriber are separate processes
 
 | claim | ours | peer | goal |
 |---|---|---|---|
-| `event.publish.64` | an event is on the disks of a majority | XADD, on one disk | 0.5 |
+| `event.publish.64` | an event is persisted by a majority | XADD, on one disk | 0.5 |
 | `event.handled` | from publishing to the start of a durable handler | XADD and XREADGROUP | 0.5 |
-| `message.100` | 100 messages arrive in another process, which confirms them | nats-py | 1 |
-| `lock.busy` | take a free lock beside 1000 events per second | without events | 0.67 |
+| `message.100` | another process receives and acknowledges 100 messages | nats-py | 1 |
+| `lock.busy` | an uncontended lock under 1,000 events per second | without events | 0.67 |
 
-The events beside the locks come from 20 publishers, which publish one event after the other.
+The background events for `lock.busy` come from 20 tasks, each of which publishes sequentially.
 
-Needs redis-server (Debian: redis-server), nats-server (Debian: nats-server), and redis and nats-py
+Requires the Debian packages redis-server and nats-server, and the Python packages redis and nats-py
 (`pip install --group bench`).
 """
 
@@ -56,14 +56,14 @@ from _sides import (
 
 VALUE = random.Random(SEED).randbytes(100)
 TOGETHER = 100
-"""Messages that are confirmed together."""
+"""The number of messages per acknowledgment."""
 RATE = 1000
-"""Events per second beside the locks."""
+"""Background events per second during `lock.busy`."""
 PUBLISHERS = 20
-"""Tasks that publish these events, each one after the other."""
+"""The number of tasks that publish the background events."""
 
 KINDS = ("publish", "handle", "member", "messages", "busy", "idle")
-"""Of our processes. The first three are members, the others clients."""
+"""The kinds of microos process. The first three are members, and the rest are clients."""
 CLIENTS = KINDS[3:]
 
 CLAIMS = (
@@ -74,11 +74,11 @@ CLAIMS = (
 )
 
 
-# Ours.
+# microos.
 
 
 async def confirm_all(node: Any) -> None:
-    """Count messages, and confirm each group of them."""
+    """Count incoming messages and acknowledge each complete batch."""
     counts: dict[int, int] = {}
     async with node.subscribe("bench.message", type=tuple[int, bytes]) as messages:
         async for message in messages:
@@ -96,7 +96,7 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
 
     service = microos.Service(name)
     handled: dict[int, trio.Event] = {}
-    """By number of the event or of the group of messages."""
+    """Completion signals, keyed by event or batch number."""
 
     if kind == "handle":
 
@@ -182,7 +182,7 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
     trio.run(main)
 
 
-# The peers.
+# Redis and NATS.
 
 
 def redis(kind: str, port: str) -> None:
@@ -259,7 +259,7 @@ def nats(kind: str, port: str) -> None:
     asyncio.run(main())
 
 
-# The run.
+# The main process.
 
 WORKERS: dict[str, Callable[..., None]] = {
     **{f"ours-{kind}": partial(ours, kind) for kind in KINDS},
@@ -315,7 +315,7 @@ def main() -> int:
     )
     about = machine(" ".join(version.stdout.split()[:3]))
     return run(
-        "Compare events of microos with Redis Streams and NATS.",
+        "Compare microos events with Redis Streams and NATS.",
         "event_vs_peers.txt",
         about,
         figures,

@@ -1,16 +1,16 @@
-"""The cost of an idle node: the time to open it, its CPU usage and its memory.
+"""The cost of an idle node: startup time, CPU usage and memory.
 
     python benchmarks/import_and_idle.py [--quick] [--json] [--save]
 
 | claim | measured | budget |
 |---|---|---|
 | `import.open_over_trio_ms` | time to import microos and open a solo node, best of ten | 60 ms |
-| `import.asyncio_over_trio_ms` | the same in an asyncio program that has imported trio | 100 ms |
+| `import.asyncio_over_trio_ms` | the same under asyncio, with trio already imported | 100 ms |
 | `import.asyncio_over_trio_mb` | the memory that this adds, best of ten | 10 MB |
-| `idle.cpu_percent_per_node` | five processes, `local` preset, mean over nodes | 1 % of a core |
-| `idle.mb_per_node` | their private memory (USS), mean over nodes | 45 MB |
+| `idle.cpu_percent_per_node` | five processes, `local` preset, mean per node | 1% of a core |
+| `idle.mb_per_node` | their private memory (USS), mean per node | 45 MB |
 
-These claims have no peer. `ratio` is ours ÷ budget, and lower is better.
+These claims have no peer, so `ratio` is the measurement divided by the budget. Lower is better.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.proc.processes import Processes
 TRIES = 10
 NODES = 5
 SETTLE = 10.0
-"""Pause after the cluster has formed, until its last changes have spread [s]."""
+"""Seconds to let the newly formed cluster settle before measuring."""
 
 RESULT = Path(__file__).parent / "results" / "import_and_idle.txt"
 
@@ -57,11 +57,11 @@ async def main():
               trio_took * 1000)
 {run}(main{call})
 """
-"""Opens a solo node in memory in a program that has already imported trio."""
+"""A script that opens an in-memory solo node after trio has already been imported."""
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """One measured claim and its budget."""
+    """The measurement for one claim, and its budget."""
 
     claim: str
     ours: float
@@ -71,7 +71,7 @@ class Figure(msgspec.Struct, frozen=True):
 
 
 def measure_opening() -> list[Figure]:
-    """Open nodes in new interpreters. The best figures are the cost of the code itself."""
+    """Open nodes in fresh interpreters. The best run is the one least affected by noise."""
     of_trio, _ = _opened("import.open_over_trio", 60.0, module="microos", run="trio.run", call="")
     return [
         of_trio,
@@ -82,10 +82,10 @@ def measure_opening() -> list[Figure]:
 
 
 def _opened(claim: str, budget: float, **program: str) -> tuple[Figure, Figure]:
-    """Return the time and the memory that it takes to open a node."""
+    """Measure the time and memory that opening a node takes."""
     imports, opens, memories, trios = [], [], [], []
     with tempfile.TemporaryDirectory() as cache:
-        # The bytecode is compiled by the first run, as at installation. That run is never the best.
+        # The first run compiles the bytecode, as installation would, so it is never the best.
         environment = {**os.environ, "PYTHONPYCACHEPREFIX": cache}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         for _ in range(TRIES):
@@ -100,7 +100,7 @@ def _opened(claim: str, budget: float, **program: str) -> tuple[Figure, Figure]:
             opens.append(float(output[1]))
             memories.append(float(output[2]))
             trios.append(float(output[3]))
-    detail = f"{min(imports):.1f} ms of it imports; trio itself takes {min(trios):.1f} ms"
+    detail = f"{min(imports):.1f} ms of it in imports; trio itself takes {min(trios):.1f} ms"
     return (
         Figure(f"{claim}_ms", min(opens), budget, "ms", detail),
         Figure(f"{claim}_mb", min(memories), 10.0, "MB", f"worst of {TRIES}: {max(memories):.1f}"),
@@ -108,13 +108,13 @@ def _opened(claim: str, budget: float, **program: str) -> tuple[Figure, Figure]:
 
 
 def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Figure]:
-    """Measure the CPU usage and the memory of a cluster without requests."""
+    """Measure the CPU and memory usage of an idle cluster."""
     with (
         tempfile.TemporaryDirectory(prefix="microos-bench-") as folder,
         Processes(Path(folder)) as nodes,
     ):
         nodes.form(NODES, "--preset", "local")
-        report(f"{NODES} nodes are one cluster; settling for {SETTLE:g} s, idle for {seconds:g} s")
+        report(f"{NODES} nodes have joined; settling for {SETTLE:g} s, measuring for {seconds:g} s")
         time.sleep(SETTLE)
         cpu_before = [processor_time(node.pid) for node in nodes.all]
         started = time.monotonic()
@@ -136,14 +136,14 @@ def _mean(claim: str, each: list[float], budget: float, unit: str) -> Figure:
 
 
 def processor_time(pid: int) -> float:
-    """Return the CPU time that a process has used, user and system [s]."""
+    """Return a process's user and system CPU time, in seconds."""
     stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
     fields = stat.rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def private_memory(pid: int) -> float:
-    """Return the memory that only this process uses [MB]."""
+    """Return a process's private memory (USS), in MB."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="utf-8").splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith("Private_")) * 1024 / 1e6
 

@@ -1,23 +1,23 @@
-"""Gets and puts of trio code on full members, compared with Redis in the same run.
+"""KV store reads and writes from trio code on full members, compared with Redis in the same run.
 
     python benchmarks/kv_vs_peers.py [--quick] [--json] [--save]
 
-    ours    three nodes in three processes, N = 3; one of them is the caller, as in real use
-    client  a fourth process that owns no data, so that every operation uses the network
+    ours    three nodes in three processes, N = 3; one of them is the caller, as in production
+    client  a fourth process that owns no data, so that every operation crosses the network
     redis   one redis-server and redis.asyncio with hiredis, one connection per task
-    cluster three redis-servers with a third of the keys each, and RedisCluster of redis.asyncio
+    cluster three redis-servers with a third of the keys each, and redis.asyncio's RedisCluster
 
 | claim | ours | Redis |
 |---|---|---|
-| `kv.get.64` | a get answered by a quorum, two of three | GET |
-| `kv.put.64` | a put acknowledged by a quorum, sent to all three | SET, on one server |
-| `kv.get.one.64` | a get of level `one` at a remote owner, by the client | GET |
-| `kv.get_many.100` | `get_many` of 100 keys, each read by a quorum | `mget_nonatomic` |
+| `kv.get.64` | a quorum read, from two of three replicas | GET |
+| `kv.put.64` | a quorum write, sent to all three replicas | SET, on one server |
+| `kv.get.one.64` | a remote read by the client at consistency level `one` | GET |
+| `kv.get_many.100` | `get_many` of 100 keys, each a quorum read | `mget_nonatomic` |
 
-Values have 100 bytes. `client_vs_peers.py` measures asyncio and threaded clients, and increments.
+Values are 100 bytes. Note that Redis is unreplicated here, whereas microos keeps three replicas and
+reads two. See `client_vs_peers.py` for asyncio and threaded clients, and for increments.
 
-Redis reads its only copy. microos keeps three copies and reads two. Needs redis-server (Debian:
-redis-server) and redis (`pip install --group bench`).
+Requires redis-server (Debian: redis-server) and redis (`pip install --group bench`).
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def keys_from(number: int) -> list[str]:
     return [key(number * MANY + offset) for offset in range(MANY)]
 
 
-# Ours.
+# microos.
 
 
 def ours(
@@ -163,7 +163,7 @@ def redis_cluster(port: str) -> None:
     asyncio.run(main())
 
 
-# The run.
+# The main process.
 
 WORKERS: dict[str, Callable[..., None]] = {
     "ours-server": lambda *rest: ours("server", *rest),
@@ -184,7 +184,7 @@ def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[
             *ports, redis_port = free_ports(6)
             seeds = f"127.0.0.1:{ports[0]}"
             sides: dict[str, Side] = {}
-            # The first node bootstraps the cluster. The getting and putting nodes are owners too.
+            # The first node bootstraps the cluster. The reader and writer nodes own replicas too.
             server(stack, folder, __file__, "ours-server", "server", str(ports[0]), seeds)
             names = ("ours-get", "ours-put", "client-get", "ours-many")
             for name, port in zip(names, ports[1:], strict=True):
@@ -210,7 +210,7 @@ def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[
 
 
 def _start_redis_cluster(stack: ExitStack, folder: Path) -> int:
-    """Start three servers that share the keys; return the port of one."""
+    """Start a three-shard Redis Cluster, and return the port of one of its servers."""
     ports = free_ports(6)
     for port, bus in zip(ports[:3], ports[3:], strict=True):
         options = {"port": port, "cluster-port": bus, "cluster-enabled": "yes", "save": ""}
@@ -233,7 +233,7 @@ def _wait_for_redis(port: int) -> None:
     command = ["redis-cli", "-p", str(port), "ping"]
     while subprocess.run(command, capture_output=True, check=False).stdout.strip() != b"PONG":
         if time.monotonic() > until:
-            raise TimeoutError("expected redis-server to answer within 30 s")
+            raise TimeoutError("redis-server did not respond within 30 s")
         time.sleep(0.05)
 
 
@@ -252,7 +252,7 @@ def main() -> int:
     )
     client = importlib.import_module("redis").__version__
     about = machine(" ".join(version.stdout.split()[:3]), f"redis-py {client}")
-    return run("Compare gets and puts of microos and Redis.", "kv_vs_peers.txt", about, figures)
+    return run("Compare the microos KV store with Redis.", "kv_vs_peers.txt", about, figures)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
-"""The time to acquire and release a free lock, on three voters.
+"""The latency of acquiring and releasing an uncontended lock with three voters.
 
     python benchmarks/lock_latency.py [--quick] [--json] [--save]
 
 | claim | measured | budget |
 |---|---|---|
-| `sync.lock_ms` | median on three nodes without data directories | 10 ms |
-| `sync.lock.durable_ms` | the same if a majority syncs each change to disk | 10 ms |
+| `sync.lock_ms` | the median on three nodes without data directories | 10 ms |
+| `sync.lock.durable_ms` | the same when a majority fsyncs each change | 10 ms |
 
-Each node is a process. One of them takes the lock, again and again. These claims have no peer.
-`ratio` is ours ÷ budget, and lower is better.
+Each node runs in its own process, and one of them takes the lock in a loop. These claims have no
+peer, so `ratio` is the measurement divided by the budget. Lower is better.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from import_and_idle import Figure, as_json, machine, table
 
 NODES = 3
 BUDGET = 10.0
-"""[ms]"""
+"""The budget for the median latency, in milliseconds."""
 
 START = 60.0
-"""Longest wait for three voters [s]."""
+"""Seconds to wait for the cluster to have three voters."""
 
 RESULT = Path(__file__).parent / "results" / "lock_latency.txt"
 
 
 def member(kind: str, port: str, seeds: str, data: str) -> None:
-    """Run a node. One of kind `client` takes the lock in each round."""
+    """Run a node. If `kind` is "client", it also generates the load."""
     import trio
 
     import microos
@@ -73,9 +73,9 @@ def measure(claim: str, seconds: float, *, durable: bool) -> Figure:
         for port in ports[:-1]:
             server(stack, folder, __file__, f"n{port}", "server", str(port), seeds, data)
         client = worker(stack, folder, __file__, "client", "client", str(ports[-1]), seeds, data)
-        client.round(1, min(1.0, seconds))  # Warm up connections and code.
+        client.round(1, min(1.0, seconds))  # Warm up.
         found = client.round(1, seconds)
-    detail = f"99 % within {found.p99_ms:.2f} ms; {found.per_second:.0f}/s one after the other"
+    detail = f"p99 {found.p99_ms:.2f} ms; {found.per_second:.0f}/s sequentially"
     return Figure(claim, found.p50_ms, BUDGET, "ms", detail)
 
 

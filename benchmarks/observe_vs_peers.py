@@ -1,21 +1,21 @@
-"""Compare the cost of metrics, log lines and spans with those of peers.
+"""The overhead of metrics, logging and tracing, compared with the standard Python libraries.
 
     python benchmarks/observe_vs_peers.py [--save]
 
 | claim | measured | goal |
 |---|---|---|
 | `metrics.counter` | increment a counter | at most 0.9 of the peer's time |
-| `metrics.counter.labels` | find the series by its labels, and increment it | at most 0.6 |
-| `metrics.histogram` | count a value | at most 0.9 |
-| `log.line` | log a line with three fields, which is written as JSON | at most 0.7 |
-| `trace.span` | a block that is a span with a field, and is sampled | at most 0.4 |
-| `rpc.echo.64` | a call of 64 bytes; its peer records neither spans nor metrics | at most 1.1 |
+| `metrics.counter.labels` | look up a series by its labels and increment it | at most 0.6 |
+| `metrics.histogram` | observe a value | at most 0.9 |
+| `log.line` | log a JSON line with three fields | at most 0.7 |
+| `trace.span` | enter and exit a sampled span with one field | at most 0.4 |
+| `rpc.echo.64` | a 64-byte call, compared with one without spans or metrics | at most 1.1 |
 
-The peers are prometheus_client, structlog and the SDK of OpenTelemetry. Both sides run alternately
-in one thread. `ratio` is our time divided by that of the peer. Other threads write lines and send
-spans. Their work is not counted, except that it delays the caller.
+The peers are prometheus_client, structlog and the OpenTelemetry SDK. The two sides take turns in a
+single thread, and `ratio` is our time divided by the peer's. Background threads write the log lines
+and export the spans; their work only counts to the extent that it delays the caller.
 
-For `rpc.echo.64`, both nodes run in this process. The processor time of both is counted.
+For `rpc.echo.64`, both nodes run in this process and their combined CPU time is measured.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ from microos.settings import TraceSettings
 RESULT = Path(__file__).parent / "results" / "observe_vs_peers.txt"
 ROUNDS = 15
 PAUSE = 0.2
-"""After each round, until all lines are written [s]."""
+"""Seconds to wait after each round, so that the log writer can drain its queue."""
 REPEATS = 5_000
-"""No more than the lines that may wait for their writer. Otherwise, some would be dropped."""
+"""Must not exceed the capacity of the log queue, or lines would be dropped."""
 
 Step = Callable[[], object]
 
 
 class Discard(SpanExporter):
-    """Exports nothing."""
+    """An exporter that drops all spans."""
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         return SpanExportResult.SUCCESS
@@ -136,7 +136,7 @@ def claims() -> list[Claim]:
 
 
 def measure(claim: Claim) -> str:
-    """Return a line of the table."""
+    """Time both sides and return the table row."""
     ours: list[float] = []
     theirs: list[float] = []
     for _ in range(ROUNDS):
@@ -164,7 +164,7 @@ async def echo(data: bytes) -> bytes:
 
 
 class NoSpan:
-    """In place of a span, it records nothing."""
+    """A no-op stand-in for a span."""
 
     trace = SimpleNamespace(passed_on={})
     node = ""
@@ -183,7 +183,7 @@ class NoSpan:
 
 
 def record(nodes: list[microos.Node], *, is_on: bool) -> None:
-    """Let nodes record spans and durations, or not."""
+    """Turn the recording of spans and durations on or off."""
     nothing = NoSpan()
     for node in nodes:
         recorder: Any = node._kernel.telemetry.recorder
@@ -195,7 +195,7 @@ def record(nodes: list[microos.Node], *, is_on: bool) -> None:
 
 
 async def measure_calls() -> str:
-    """Return the last line of the table."""
+    """Measure calls with and without telemetry, and return the table row."""
     settings = microos.Settings.local()
     times: dict[bool, list[float]] = {True: [], False: []}
 

@@ -97,7 +97,7 @@ def measure(cluster: Processes, count: int) -> tuple[dict[str, str], bool]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Replace three loaded nodes by three new ones.")
+    parser = argparse.ArgumentParser(description="Replace three loaded nodes with three new ones.")
     parser.add_argument("--keys", type=int, default=600_000, help="default: %(default)s")
     parser.add_argument("--save", action="store_true", help=f"write results/{RESULT.name}")
     options = parser.parse_args()

@@ -1,20 +1,20 @@
-"""How well the router avoids bad instances, compared with other ways to pick one, in simulation.
+"""A simulation of how well the router avoids bad instances, compared with other balancing policies.
 
     python benchmarks/router_policies.py [--quick] [--json] [--save]
 
-Ten callers use 20 instances at half of their capacity. One instance is ten times slower than the
-others, one fails every call after 1 ms, and one never answers. Nothing is retried. A call without
-an answer counts with its timeout of 1 s.
+Ten callers load 20 instances to half of their capacity. One instance is ten times slower than the
+rest, one fails every call after 1 ms, and one never responds. There are no retries, and a call that
+gets no response is recorded at its 1 s timeout.
 
-| pick | rule |
+| pick | policy |
 |---|---|
-| `least load` | the default of microos |
-| `round robin` | in turn |
-| `random` | all with equal probability |
-| `peak EWMA` | the better of two random ones, by the decaying peak of latency × calls in flight |
+| `least load` | the microos default |
+| `round robin` | each instance in turn |
+| `random` | uniformly at random |
+| `peak EWMA` | power of two choices, scored by decaying peak latency × calls in flight |
 
-Each of the others runs alone, and with the circuit breakers of microos. `tests/router/model.py` is
-the model. Source of the last rule: Finagle, `PeakEwma.scala`.
+Each alternative runs both with and without the circuit breakers of microos. The simulation model is
+`tests/router/model.py`. Peak EWMA follows Finagle's `PeakEwma.scala`.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from tests.router.model import Model, Request
 SEED = 1
 INSTANCES, CALLERS, WORKERS, LOAD = 20, 10, 4, 0.5
 WARM_UP = 5.0
-"""Time before the measurement, in which the callers learn about the instances [s]."""
+"""Seconds of warm-up, during which the callers gather statistics about the instances."""
 
 DECAY = 10.0
-"""Time constant of the latency in peak EWMA [s], as in Finagle."""
+"""The decay time constant of peak EWMA, in seconds, as in Finagle."""
 
 RESULT = Path(__file__).parent / "results" / "router_policies.txt"
 
@@ -81,7 +81,7 @@ class PeakEwma(AtRandom):
     def __init__(self, generator: random.Random) -> None:
         super().__init__(generator)
         self._costs: dict[str, tuple[float, float]] = {}
-        """By node: latency [s], and when it was measured [s]."""
+        """Maps each node ID to its latency estimate and the time of the last update, in seconds."""
 
     def __call__(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
@@ -94,19 +94,19 @@ class PeakEwma(AtRandom):
         return cost * math.exp((at - now) / DECAY)
 
     def ended(self, node: str, took: float, now: float) -> None:
-        """Update the cost: a higher latency counts at once, a lower one by and by."""
+        """Update the estimate, which jumps to a higher latency but decays toward a lower one."""
         cost, at = self._costs.get(node, (0.0, now))
         weight = math.exp((at - now) / DECAY)
         self._costs[node] = max(took, cost * weight + took * (1.0 - weight)), now
 
 
 class Compared(Model):
-    """The model with another pick."""
+    """The simulation model with a replaceable balancing policy."""
 
     picks: Mapping[EndpointView, RoundRobin]
 
     def use(self, make: Callable[[random.Random], RoundRobin]) -> None:
-        """Let each caller pick by a rule of its own."""
+        """Give each caller its own instance of a policy."""
         self.picks = {
             endpoint: make(random.Random(f"{SEED}/{number}"))
             for number, endpoint in enumerate(self.callers)
@@ -122,19 +122,19 @@ class Compared(Model):
 
 
 class Figures(msgspec.Struct, frozen=True):
-    """The result of one pick."""
+    """The results for one policy."""
 
     claim: str
     p50_ms: float
     p99_ms: float
     errors: float
-    """Share of the calls. Range 0..1."""
+    """The fraction of calls that failed, from 0 to 1."""
 
 
 def measure(
     name: str, make: Callable[[random.Random], RoundRobin] | None, policy: Policy, seconds: float
 ) -> Figures:
-    """Simulate the calls of some seconds after the warm-up."""
+    """Warm up, then simulate and measure `seconds` of traffic."""
     model = Compared(
         SEED, instances=INSTANCES, callers=CALLERS, load=LOAD, workers=WORKERS, policy=policy
     )
@@ -155,7 +155,7 @@ def measure(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Compare ways to pick an instance.")
+    parser = argparse.ArgumentParser(description="Compare load balancing policies.")
     parser.add_argument("--quick", action="store_true", help="simulate 5 s instead of 30 s")
     parser.add_argument("--json", action="store_true", help="print one JSON line per pick")
     parser.add_argument(

@@ -1,24 +1,24 @@
-"""Echoes and streams of 100 bytes over loopback, compared with gRPC's asyncio API in the same run.
+"""100-byte echo calls and streams over loopback, compared with gRPC's asyncio API in the same run.
 
     python benchmarks/rpc_vs_peers.py [--quick] [--json] [--save]
 
     ours    two nodes in two processes; `node.call` with routing, typed arguments and a deadline;
-            handlers run in worker tasks, each in a context of its own
+            handlers run in worker tasks, each with its own context
     grpc    grpcio's asyncio server and client, one channel, untyped bytes
-    floor   plain trio: frames, a table of pending calls and one write per turn on both ends; no
-            routing, deadlines, types or task per request
+    floor   plain trio: framing, a table of pending calls and one write per loop iteration on both
+            ends; no routing, deadlines, types or per-request tasks
 
 | claim | measured |
 |---|---|
-| `rpc.echo.sequential` | one call after the other, compared with gRPC |
+| `rpc.echo.sequential` | sequential calls, compared with gRPC |
 | `rpc.echo.64` | 64 concurrent calls, compared with gRPC |
 | `rpc.echo.64.floor` | 64 concurrent calls, compared with plain trio |
 | `rpc.echo.64.tls` | 64 concurrent calls with join tokens, compared with no encryption |
-| `rpc.echo.64.asyncio` | 64 concurrent calls of an asyncio program, compared with gRPC |
-| `rpc.echo.blocking` | one call after the other in a thread, compared with gRPC's blocking API |
+| `rpc.echo.64.asyncio` | 64 concurrent calls from an asyncio application, compared with gRPC |
+| `rpc.echo.blocking` | sequential calls from a thread, compared with gRPC's blocking API |
 | `rpc.stream.items` | the items of one stream, read by one task, compared with gRPC |
 
-Needs grpcio (`pip install --group bench`).
+Requires grpcio (`pip install --group bench`).
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ CLAIMS = (
 )
 
 
-# Ours.
+# microos.
 
 
 def token_file(port: str) -> Path:
@@ -253,10 +253,10 @@ def grpc_blocking(port: str) -> None:
         serve_rounds_with_threads(lambda number: call(BODY))
 
 
-# The floor: the cost of an efficient trio program without microos.
+# The floor: what efficient hand-written trio code costs without microos.
 
 HEAD = 8
-"""Size of a frame's header: length of the body and number of the call, 4 bytes each."""
+"""The size of a frame header: a 4-byte body length and a 4-byte call number."""
 
 
 def frame(number: int, body: bytes) -> bytes:
@@ -344,7 +344,7 @@ def floor(port: str) -> None:
     trio.run(main)
 
 
-# The run.
+# The main process.
 
 WORKERS: dict[str, Callable[[str], None]] = {
     "ours-server": ours_server,
@@ -394,7 +394,7 @@ def main() -> int:
         print("needs grpcio: pip install --group bench", file=sys.stderr)
         return 1
     about = machine(f"grpcio {importlib.import_module('grpc').__version__}")
-    return run("Compare an echo call of microos and gRPC.", "rpc_vs_peers.txt", about, figures)
+    return run("Compare microos RPC with gRPC.", "rpc_vs_peers.txt", about, figures)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Generates microos/blocking.pyi from the methods of `microos.Node`. Run it with `make docs`.
 
-A node of `microos.blocking` has the same methods as one of `microos.open`, but they return their
-results instead of awaitables. Type checkers and editors read this from the generated stub.
+A `microos.blocking` node has the same methods as an async one, except that they return results
+instead of awaitables. The generated stub describes this to type checkers and editors.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ FUNCTIONS = {
     "lazy": "LazyNode",
     "current_node": "Node",
 }
-"""The functions of the module with their results. The parameters are those of `microos.open`."""
+"""The module's functions and their return types. Parameters are copied from `microos.open`."""
 
 LAZY = "class LazyNode(Node):\n    def close(self) -> None: ..."
 
 
 def handles() -> list[type]:
-    """Return the public classes that other threads use through proxies, after their bases."""
+    """Return the public classes that other threads use through proxies, base classes first."""
     modules = [import_module(f"microos.{name}") for name in PUBLIC_MODULES]
     exported = [getattr(module, name) for module in modules for name in module.__all__]
     classes = [base for each in exported if isinstance(each, type) for base in each.__mro__[::-1]]
@@ -94,7 +94,7 @@ def stub() -> str:
 
 
 def _class(node: ast.ClassDef) -> ast.ClassDef:
-    """Return a class with its public signatures only."""
+    """Reduce a class definition to its public signatures."""
     body: list[ast.stmt] = []
     has_overloads = {
         part.name
@@ -119,7 +119,7 @@ def _decorators(node: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
 
 
 def _method(node: ast.FunctionDef | ast.AsyncFunctionDef) -> ast.FunctionDef:
-    """Return the signature of a function that blocks."""
+    """Return the blocking equivalent of a function's signature."""
     result = node.returns
     if isinstance(result, ast.Subscript) and ast.unparse(result.value) == "Coroutine":
         assert isinstance(result.slice, ast.Tuple)
@@ -136,10 +136,10 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef) -> ast.FunctionDef:
 def _imports(
     modules: dict[str, ast.Module], classes: dict[str, str], handles: list[str]
 ) -> Iterator[str]:
-    """Yield the imports of the names that the classes use, one per line.
+    """Yield an import statement for each name that the stub uses.
 
     Args:
-        classes: The text of the classes of each module.
+        classes: Maps each module name to the stub source of its classes.
     """
     found: dict[str, dict[str, None]] = {}
     for name, module in modules.items():
@@ -159,13 +159,13 @@ def _imports(
                 found.setdefault(target, {})[defined[target]] = None
     here = {*handles, "T", "R", "K", "S", "Arguments"}
     for name in sorted(set(found) - here):
-        # Two modules that use one name mean the same class.
+        # A name must refer to the same object in every module that uses it.
         (module_name,) = found[name]
         yield f"from {module_name} import {name}"
 
 
 def _formatted(text: str) -> str:
-    """Return a stub with sorted imports, in the format of the project."""
+    """Sort a stub's imports and format it with ruff."""
     for command in (["check", "--quiet", "--select", "I", "--fix"], ["format"]):
         ended = subprocess.run(
             [sys.executable, "-m", "ruff", *command, "--stdin-filename", "blocking.pyi", "-"],

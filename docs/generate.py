@@ -1,8 +1,8 @@
 """Generates docs/settings.md, docs/cli.md and microos/blocking.pyi. Run it with `make docs`.
 
-The settings come from the annotations and docstrings of `microos/settings.py`, the command line
-from the help texts of the commands, and the stub from the methods of a node (`blocking_stub.py`).
-`tests/test_docs.py` fails if the files are out of date.
+The settings reference is built from the annotations and docstrings in `microos/settings.py`, the
+CLI reference from the commands' help text, and the stub from the node's methods
+(`blocking_stub.py`). `tests/test_docs.py` fails if any of them is out of date.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def command_manual() -> str:
 
 
 def program_section(program: argparse.ArgumentParser) -> Iterator[str]:
-    """Yield the description, the options and the examples of a program without subcommands."""
+    """Yield the description, options and examples of a command that has no subcommands."""
     yield program.description or ""
     options = [
         (" ".join([*action.option_strings, metavar(action)]).strip(), action.help or "")
@@ -134,7 +134,7 @@ def program_section(program: argparse.ArgumentParser) -> Iterator[str]:
 
 
 def metavar(action: argparse.Action) -> str:
-    """Return the placeholder for the value of an option; empty for a flag."""
+    """Return the placeholder for an option's value, or "" for a flag."""
     if action.nargs == 0:
         return ""
     if action.choices is not None:
@@ -145,9 +145,9 @@ def metavar(action: argparse.Action) -> str:
 def command_sections(
     name: str, command: click.Command, shared: list[tuple[str, str]]
 ) -> Iterator[str]:
-    """Yield the heading, text and own options of a command, then those of its subcommands."""
+    """Yield a command's heading, help and non-global options, then recurse into subcommands."""
     places = [p.make_metavar(click.Context(command)) for p in command.params if is_argument(p)]
-    yield f"## {' '.join([name, *places])}".replace("[", r"\[")  # It is not a link.
+    yield f"## {' '.join([name, *places])}".replace("[", r"\[")  # Escape Markdown link syntax.
     yield "\n\n".join(paragraphs(inspect.cleandoc(command.help or "")))
     options = [option for p in command.params if (option := option_of(p))]
     if options := [option for option in options if option not in shared]:
@@ -162,7 +162,7 @@ def is_argument(parameter: click.Parameter) -> bool:
 
 
 def option_of(parameter: click.Parameter) -> tuple[str, str] | None:
-    """Return the syntax and the help text of an option; None if it has no help text."""
+    """Return an option's syntax and help text, or None if it is undocumented."""
     if not isinstance(parameter, click.Option) or parameter.help is None:
         return None
     value = "" if parameter.is_flag else f" {parameter.metavar or parameter.type.name.upper()}"
@@ -172,7 +172,7 @@ def option_of(parameter: click.Parameter) -> tuple[str, str] | None:
 
 
 def paragraphs(text: str) -> Iterator[str]:
-    """Yield the paragraphs of a help text. Those that click must not wrap become code blocks."""
+    """Yield the paragraphs of a help text, turning click's no-wrap ones into code blocks."""
     for paragraph in text.split("\n\n"):
         if paragraph.startswith("\b"):
             yield "```text\n" + paragraph.removeprefix("\b").strip("\n") + "\n```"

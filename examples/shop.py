@@ -15,11 +15,11 @@ To see what happens for an order, place one that fails, and ask any node of the 
     microos logs --trace ID
 
 Every service can run in any number of processes, and each process may fail at any time. Calling an
-endpoint twice with the same order has the same effect as calling it once. So a caller without an
-answer can retry.
+endpoint twice with the same order has the same effect as calling it once. So a caller that gets no
+response can retry.
 
 The node reads its other settings from the environment (MICROOS_BIND, MICROOS_NAME, ...). On
-SIGTERM or Ctrl-C it leaves the cluster and ends.
+SIGTERM or Ctrl-C it leaves the cluster and exits.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Receipt:
 
 @dataclass(frozen=True)
 class Shelf:
-    """The stock of one item. `taken` maps order ids to counts."""
+    """The stock of one item. `taken` maps order IDs to quantities."""
 
     left: int = 0
     price_cents: int = 0
@@ -96,7 +96,7 @@ async def charge(order_id: str, card: str, amount_cents: int) -> Receipt:
     """Charge a card for an order. Repeated calls return the first receipt."""
     logger.info("charging a card", order=order_id, cents=amount_cents)
     if card == "broken":
-        raise OSError("the bank does not answer")
+        raise OSError("the bank is not responding")
     receipts = microos.current_node().kv.bucket("payments", Receipt)
     receipt = Receipt(order_id, amount_cents)
     try:

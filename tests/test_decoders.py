@@ -47,7 +47,7 @@ def _expected(name: str, value: Any) -> Iterator[Any]:
 
 
 @pytest.mark.seeds(20)
-def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
+def test_mutated_messages_raise_only_protocol_errors(seed: int) -> None:
     rng = random.Random(seed)
     nonsense = MessageFuzzer(rng)
     for decode, kind in decoders():
@@ -64,7 +64,7 @@ def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
 
 
 @pytest.mark.seeds(20)
-def test_changed_packets_raise_only_protocol_errors(seed: int) -> None:
+def test_mutated_packets_raise_only_protocol_errors(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(50):
         packet = wire.pack_datagram(LABEL, BootId(7), 1, rng.randbytes(30))

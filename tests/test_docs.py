@@ -84,7 +84,7 @@ def test_linked_and_named_files_exist(page: Path) -> None:
     assert missing == []
 
 
-def test_the_navigation_of_the_site_has_all_pages() -> None:
+def test_the_site_navigation_lists_all_pages() -> None:
     site = (ROOT / "zensical.toml").read_text(encoding="utf-8")
     listed = re.findall(r'"([\w/]+\.md)"', site)
 

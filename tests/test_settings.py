@@ -71,12 +71,12 @@ def test_file_in_the_working_directory_is_read(
     assert Settings.load(None, {}).cluster == "here"
 
 
-def test_missing_file_is_a_fault(tmp_path: Path) -> None:
+def test_missing_file_is_a_validation_error(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="expected a readable file, got No such file"):
         Settings.load(tmp_path / "none.toml", {})
 
 
-def test_invalid_toml_is_a_fault(tmp_path: Path) -> None:
+def test_invalid_toml_is_a_validation_error(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="expected TOML"):
         load("bind = ", tmp_path)
 
@@ -134,7 +134,7 @@ def test_a_removed_setting_is_not_mistaken_for_a_typo() -> None:
         Settings.load(environment={"MICROOS_RAFT__PRE_VOTE": "true"})
 
 
-def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
+def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "some.toml"
     file.write_text('nmae = "x"\nraft = 1\n[gossip]\nprobe_interval = "often"\n')
 
@@ -153,7 +153,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "fault"),
+    ("arguments", "message"),
     [
         ({"raft": {"heartbeat_interval": 0.2}}, "raft.heartbeat_interval: expected at most"),
         ({"raft": {"dead_after": 1.0}}, "raft.dead_after: expected at least 10 times"),
@@ -207,7 +207,7 @@ def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
 
 
 @pytest.mark.parametrize(
-    ("secret", "fault"),
+    ("secret", "message"),
     [
         ("hunter2", "expected 32 bytes as base64 or hex for key 1, got a string of 7 characters"),
         (f"{KEY},", "expected 32 bytes as base64 or hex for key 2, got a string of 0 characters"),
@@ -278,7 +278,7 @@ def test_every_way_to_create_settings_converts_values_alike(
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
-    ("changes", "faults"),
+    ("changes", "validation_errors"),
     [
         ({"data_dir": 3, "name": 4}, ["data_dir", "name"]),
         ({"seeds": "127.0.0.1:1"}, ["seeds"]),
@@ -287,7 +287,7 @@ def test_every_way_to_create_settings_converts_values_alike(
         ({"ring": {"particpate": False, "weight": 0}}, ["ring.particpate", "ring.weight"]),
     ],
 )
-def test_every_way_to_create_settings_reports_the_same_faults(
+def test_every_way_to_create_settings_reports_the_same_errors(
     way: str, changes: dict[str, Any], faults: list[str]
 ) -> None:
     with pytest.raises(SettingsError) as of_file:

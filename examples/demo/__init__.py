@@ -1,1 +1,1 @@
-"""Modules of the demo `examples/cluster.py`."""
+"""Support modules for the demo, `examples/cluster.py`."""

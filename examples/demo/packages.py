@@ -1,6 +1,6 @@
-"""One small use of each package: what node `a` does is seen on node `b`.
+"""A small demonstration of each package, in which node `a` acts and node `b` observes the effect.
 
-Each function returns a sentence for the table. It raises an AssertionError if something is missing.
+Each function returns a summary for the result table, or raises AssertionError if its check fails.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from microos.errors import UnavailableError
 from microos.testing import eventually
 
 ITEM = "vase"
-"""Not one of the items that `traffic.py` counts."""
+"""Distinct from the items whose stock `traffic.py` verifies."""
 
 _numbers = count(1)
 
 
 def place_order(node: Node) -> str:
-    """Place an order, which several packages look at; return its id."""
+    """Place an order for several of the demonstrations to inspect, and return its ID."""
     id = f"v-{next(_numbers)}"
     node.call("stock.fill", ITEM, 1_000, 1_000)
     node.call("orders.place", {"id": id, "item": ITEM, "count": 1})
@@ -31,8 +31,8 @@ def auth(a: Node, b: Node) -> str:
     name = f"ann-{next(_numbers)}"
     secret = a.ask("account.create", name=name, scopes=["orders:read"])["secret"]
     token = a.ask("token.issue", name=name, secret=secret)["token"]
-    found = eventually(lambda: b.ask("token.show", token=token), f"{b.name} knows the account")
-    return f"{name} got a token on {a.name}, and {b.name} finds {found['scopes'][0]} in it"
+    found = eventually(lambda: b.ask("token.show", token=token), f"{b.name} has the account")
+    return f"{name} got a token on {a.name}, and {b.name} verified its scope {found['scopes'][0]}"
 
 
 def config(a: Node, b: Node) -> str:
@@ -42,18 +42,18 @@ def config(a: Node, b: Node) -> str:
         lambda: b.ask("config.get", path="orders.limits.per_minute")["value"] == value,
         f"{b.name} has the value",
     )
-    return f"version {version} of orders, set on {a.name}, has arrived on {b.name}"
+    return f"version {version} of orders, set on {a.name}, has reached {b.name}"
 
 
 def db(a: Node, b: Node) -> str:
     a.call("orders.archive", place_order(a))
     found = b.ask("db.count", database="shop", table="orders", where={"item": ITEM})["count"]
-    return f"{found} orders of the archive contain a {ITEM}"
+    return f"{found} archived orders contain a {ITEM}"
 
 
 def discovery(a: Node, b: Node) -> str:
     known = {each["service"]: each["instances"] for each in b.ask("services")}
-    return f"{b.name} knows " + ", ".join(f"{n} of {name}" for name, n in known.items())
+    return f"{b.name} has discovered " + ", ".join(f"{n} × {name}" for name, n in known.items())
 
 
 def event(a: Node, b: Node) -> str:
@@ -66,14 +66,14 @@ def event(a: Node, b: Node) -> str:
             return [event["topic"] for event in events]
 
     eventually(lambda: len(chain()) == 2, f"{b.name} has both events")
-    return f"{b.name} finds {' and '.join(chain())} of {key} in this order"
+    return f"{b.name} reads {' and '.join(chain())} for {key}, in order"
 
 
 def kv(a: Node, b: Node) -> str:
     a.ask("kv.put", bucket="carts", key="ann", value=[ITEM])
     total = b.ask("kv.incr", bucket="visits", key="home")["value"]
     (item,) = b.ask("kv.get", bucket="carts", key="ann")["value"]
-    return f"{b.name} reads the {item} that {a.name} has written, and counts visit {total}"
+    return f"{b.name} reads the {item} that {a.name} wrote, and increments a counter to {total}"
 
 
 def log(a: Node, b: Node) -> str:
@@ -83,43 +83,45 @@ def log(a: Node, b: Node) -> str:
         found = b.ask("logs", text="order")["lines"]
         return [line["node"] for line in found if line["fields"].get("order") == order]
 
-    eventually(lambda: len(lines()) == 3, f"{b.name} finds the lines of the order")
-    return f"3 lines about {order}, written on {', '.join(sorted({*lines()}))}"
+    eventually(lambda: len(lines()) == 3, f"{b.name} finds the order's log lines")
+    return f"3 log lines about {order}, written on {', '.join(sorted({*lines()}))}"
 
 
 def metrics(a: Node, b: Node) -> str:
     labels = {"endpoint": "orders.place"}
     found = b.ask("metrics.cluster", name="microos_rpc_duration_seconds", labels=labels)
     half = found["p50"] * 1000
-    return f"{found['value']:.0f} calls of orders.place on all nodes, half within {half:.0f} ms"
+    return f"{found['value']:.0f} calls to orders.place cluster-wide, median latency {half:.0f} ms"
 
 
 def monitor(a: Node, b: Node) -> str:
     def passes() -> bool:
         return all(each["health"] == "passing" for each in b.ask("health")["services"])
 
-    eventually(passes, f"{b.name} finds all services healthy")
-    return f"all services pass their checks, and {len(b.ask('doctor'))} risks are known"
+    eventually(passes, f"{b.name} sees all services as healthy")
+    return f"all health checks pass, and doctor reports {len(b.ask('doctor'))} risks"
 
 
 def router(a: Node, b: Node) -> str:
     best, *others = b.ask("explain", endpoint="orders.place")
-    return f"{b.name} prefers {best['node']} for orders.place, before {len(others)} other"
+    return (
+        f"{b.name} routes orders.place to {best['node']}, the best of {len(others) + 1} instances"
+    )
 
 
 def sync(a: Node, b: Node) -> str:
-    """Let `b` wait for a lock that `a` holds."""
+    """Make `b` wait for a lock that `a` holds."""
     with ExitStack() as holding:
         held = holding.enter_context(a.stream("lock", name="ledger", ttl=5.0))
         token = next(held)["token"]
-        # The lock is taken.
+        # A non-blocking attempt fails while the lock is held.
         with suppress(UnavailableError), b.stream("lock", name="ledger", wait=0.0) as denied:
             assert not next(denied)
         with b.stream("lock", name="ledger", ttl=5.0) as waiting:
             holding.close()
             later = next(waiting)["token"]
-    assert later > token, f"fencing tokens do not increase: {token}, {later}"
-    return f"the ledger passes from {a.name} to {b.name}, and its token increases"
+    assert later > token, f"fencing tokens did not increase: {token}, {later}"
+    return f"a lock passes from {a.name} to {b.name} with a higher fencing token"
 
 
 def trace(a: Node, b: Node) -> str:
@@ -127,7 +129,7 @@ def trace(a: Node, b: Node) -> str:
     newest = b.ask("traces", text="orders.place", limit=1)["traces"][0]["id"]
     spans = [row["span"] for row in b.ask("trace", id=newest)["spans"]]
     nodes = sorted({span["node"] for span in spans})
-    return f"{len(spans)} steps of one order, on {', '.join(nodes)}"
+    return f"{len(spans)} spans for one order, across {', '.join(nodes)}"
 
 
 PACKAGES: tuple[Callable[[Node, Node], str], ...] = (

@@ -1,4 +1,4 @@
-"""Starts, queries and kills the processes of the demo."""
+"""Starts, queries and kills the demo's processes."""
 
 from __future__ import annotations
 
@@ -22,22 +22,19 @@ DAEMON = str(Path(sys.executable).with_name("microos-node"))
 SHOP = (sys.executable, str(Path(__file__).parents[1] / "shop.py"))
 
 SHOPS = (("orders", "payments"), ("payments", "stock"), ("stock", "orders"))
-"""The services of each shop process. Every service has two instances, so one process may fail."""
+"""The services in each shop process. Each has two instances, so any one process can fail."""
 
 SECRET = generate_secret()
-"""Tokens need one. The user who runs the nodes can command them without it."""
+"""Required for issuing tokens. The user who runs the nodes can administer them without it."""
 
 TIMEOUT = 60.0
-"""Time limit of every wait [s]."""
+"""The timeout for every wait, in seconds."""
 
 T = TypeVar("T")
 
 
 class FailedError(Exception):
-    """A check of the demo has failed.
-
-    `node` is the node that it concerns, if any.
-    """
+    """Raised when one of the demo's checks fails. `node` is the affected node, if any."""
 
     def __init__(self, what: str, node: Node | None = None) -> None:
         super().__init__(what)
@@ -45,16 +42,16 @@ class FailedError(Exception):
 
 
 class Node(Process):
-    """A node of the demo: `microos-node`, or a process of the shop."""
+    """A node in the demo: either a `microos-node` daemon or a shop process."""
 
     def __init__(self, name: str, port: int, folder: Path, *command: str) -> None:
         super().__init__(name, port, folder, (), {}, CLUSTER)
         self.command = command
         self.starts = 0
         self.should_run = False
-        """True from `start` to `kill`."""
+        """True between `start` and `kill`."""
         self.in_service = False
-        """The node has fully joined, so it must handle every request."""
+        """True once the node has fully joined, after which it must handle every request."""
 
     def start(self, *arguments: str) -> None:
         self.starts += 1
@@ -63,14 +60,14 @@ class Node(Process):
             super().start(*arguments)
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
-        """Start the process. The shop takes no options for its node, only these variables."""
+        """Start the process. The shop only takes node settings from the environment."""
         own = {
             "MICROOS_NAME": self.name,
             "MICROOS_BIND": self.address,
             "MICROOS_CLUSTER": CLUSTER,
             "MICROOS_DATA_DIR": str(self.data),
             "MICROOS_SECRET": SECRET,
-            "MICROOS_RAFT__QUIET": "0.5",  # The seeds wait only briefly for an existing cluster.
+            "MICROOS_RAFT__QUIET": "0.5",  # Shorten the seeds' wait for an existing cluster.
         }
         return subprocess.Popen(
             self.command,
@@ -78,7 +75,7 @@ class Node(Process):
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            # In a new process group, Ctrl-C does not reach the node. This program kills it instead.
+            # A separate process group shields the node from Ctrl-C. The demo kills it instead.
             process_group=0,
         )
 
@@ -92,16 +89,16 @@ class Node(Process):
 
 
 class Cluster:
-    """All processes of the demo. Leaving the `with` block kills them.
+    """All of the demo's processes. Leaving the `with` block kills them.
 
     Args:
-        has_http: The first node serves the console.
+        has_http: Whether the first node serves the web console.
     """
 
     def __init__(self, count: int, folder: Path, *, has_http: bool) -> None:
         self.has_http = has_http
         ports = [free_port() for _ in range(count)]
-        # All nodes are seeds, so they vote from the beginning. The shops join them.
+        # Every daemon is a seed, so they are voters from the start. The shops join them.
         seeds = ",".join(f"127.0.0.1:{port}" for port in ports)
         first = ["--db", f"shop=sqlite:///{folder}/shop.db"]
         if has_http:
@@ -127,7 +124,7 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         with _deferred_signals():
-            # Their data is deleted anyway, so an orderly shutdown would only take time.
+            # The data is about to be deleted, so there is no point in a graceful shutdown.
             for node in self.all:
                 node.end()
 
@@ -145,9 +142,10 @@ class Cluster:
         return next((node for node in self.running if named == {node.name}), None)
 
     def is_complete(self, node: Node) -> bool:
-        """Return whether a node is ready, sees all running nodes alive, and no key lacks a copy.
+        """Return whether `node` is ready and sees all running nodes alive and all keys replicated.
 
-        This does not wait for nodes that have crashed: they own keys again after half a minute.
+        A node that has crashed isn't required to own keys, because it only does so again after 30
+        seconds.
         """
         if not node.status()["ready"]:
             return False
@@ -158,18 +156,18 @@ class Cluster:
         )
 
     def wait_until_complete(self) -> None:
-        """Wait until all running nodes have joined. From then on all requests must work."""
-        self.wait(self.is_complete, "all nodes are alive and no copy of a key is missing")
+        """Wait until all running nodes have joined, after which every request must succeed."""
+        self.wait(self.is_complete, "all nodes are alive and every key is fully replicated")
         for node in self.running:
             node.in_service = True
 
     def wait(
         self, condition: Callable[[Node], object], what: str, nodes: Sequence[Node] = ()
     ) -> None:
-        """Wait until `condition(node)` is true for `nodes`, by default for all running nodes.
+        """Wait until `condition(node)` holds for each of `nodes` (by default, all running nodes).
 
         Raises:
-            FailedError: The time limit has passed, or a node has ended unexpectedly.
+            CheckFailedError: If the wait times out or a node exits unexpectedly.
         """
         for node in nodes or self.running:
             self.wait_until(partial(condition, node), what, node)
@@ -177,7 +175,7 @@ class Cluster:
     def wait_until(
         self, condition: Callable[[], T | None], what: str, node: Node | None = None
     ) -> T:
-        """Wait until `condition()` is true and return its value. Raises as `wait` does."""
+        """Wait until `condition()` is truthy and return its value. Raises like `wait`."""
         until = time.monotonic() + TIMEOUT
         while True:
             last = ""
@@ -188,15 +186,15 @@ class Cluster:
                 last = f" ({error})"
             for other in self.running:
                 if not other.is_running:
-                    raise FailedError(f"the node ended with status {other.wait()}", other)
+                    raise FailedError(f"the node exited with status {other.wait()}", other)
             if time.monotonic() > until:
-                raise FailedError(f"timeout after {TIMEOUT:g} s, waiting until {what}{last}", node)
+                raise FailedError(f"timed out after {TIMEOUT:g} s waiting until {what}{last}", node)
             time.sleep(0.02)
 
 
 @contextmanager
 def _deferred_signals() -> Iterator[None]:
-    """Defer SIGINT and SIGTERM to the end of the block, so that no started process is missed."""
+    """Defer SIGINT and SIGTERM until the block exits, so that no child process is leaked."""
     received: list[int] = []
     numbers = (signal.SIGINT, signal.SIGTERM)
     before = [

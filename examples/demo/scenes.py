@@ -15,17 +15,17 @@ from demo.traffic import INITIAL_STOCK, ITEMS, Traffic, count_of, order
 from microos.errors import MicroosError
 
 PROGRESS = 10
-"""Number of operations of each kind to wait for, before and after each failure."""
+"""How many operations of each kind must succeed before and after each failure."""
 
 VOTERS = 5
-"""A cluster of five or more nodes has five voters. The demo has at least six, with the shop."""
+"""A cluster of five or more nodes has five voters, and the demo has at least six with the shop."""
 
 ORDER_PAUSE = 0.2
-"""Time between two orders when all steps are done [s]."""
+"""Seconds between orders once all steps are done."""
 
 
 def form(cluster: Cluster, screen: Screen) -> None:
-    """Start all nodes and the shop together."""
+    """Start all daemons and shop processes simultaneously."""
     wanted = {"orders": 2, "payments": 2, "stock": 2}
     with screen.step("the cluster forms") as row:
         for node in (*cluster.nodes, *cluster.shops):
@@ -42,24 +42,24 @@ def form(cluster: Cluster, screen: Screen) -> None:
         with screen.step("the first node serves the console") as row:
             first = cluster.nodes[0]
             row.detail = cluster.wait_until(lambda: _console(first), "it serves HTTP", first)
-    with screen.step("all nodes find the services of the shop") as row:
+    with screen.step("all nodes discover the shop's services") as row:
 
         def found(node: Node) -> bool:
             known = {each["service"]: each["instances"] for each in node.ask("services")}
             return known.items() >= wanted.items()
 
-        cluster.wait(found, f"it knows {len(wanted)} services with two instances each")
+        cluster.wait(found, f"it sees {len(wanted)} services with two instances each")
         row.detail = f"{len(wanted)} services with two instances each"
     with screen.step("the store is fully replicated") as row:
         count = len(cluster.running)
         cluster.wait(lambda node: len(node.ring()["members"]) == count, "all nodes own keys")
         cluster.wait_until_complete()
         copies = [member["replicas"] for member in cluster.nodes[0].ring()["members"]]
-        row.detail = f"three copies of 1024 slots, {min(copies)}..{max(copies)} on each node"
+        row.detail = f"1024 slots × 3 replicas, {min(copies)} to {max(copies)} per node"
 
 
 def _console(node: Node) -> str:
-    """Return the URL of the web console; empty if the extra `http` is not installed."""
+    """Return the URL of the web console, or "" if the `http` extra isn't installed."""
     found = node.ask("console")
     return f"http://{found['address']}/#token={found['token']}" if found["address"] else ""
 
@@ -70,7 +70,7 @@ def _agreed_leader(cluster: Cluster) -> Node:
 
 
 def use_packages(cluster: Cluster, screen: Screen) -> None:
-    """Use each package once, with a row for each."""
+    """Demonstrate each package as a separate step."""
     for use in PACKAGES:
         with screen.step(use.__name__) as row:
             row.detail = _used(use, cluster.nodes[1], cluster.nodes[0])
@@ -86,7 +86,7 @@ def _used(use: Callable[[Node, Node], str], a: Node, b: Node) -> str:
 def survive_failures(cluster: Cluster, screen: Screen) -> None:
     """Kill a shop node and the leader, add a node, and check that all operations continue."""
     traffic = Traffic(cluster)
-    with screen.step("calls and writes begin") as row:
+    with screen.step("calls and writes start") as row:
         traffic.start()
         traffic.wait_for_progress(PROGRESS)
         row.detail = "orders, store writes and config writes, sent to all nodes in turn"
@@ -103,12 +103,12 @@ def _kill_a_shop(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
         killed = time.monotonic()
         victim.kill()
         cluster.wait(
-            lambda node: node.states()[victim.name] == "dead", f"it sees {victim.name} dead"
+            lambda node: node.states()[victim.name] == "dead", f"it sees {victim.name} as dead"
         )
         detected = time.monotonic() - killed
         traffic.wait_for_progress(PROGRESS)
         row.detail = f"SIGKILL to {victim.name}, which served payments and stock"
-    screen.add("  all other nodes see it dead", detected, "detected by gossip")
+    screen.add("  all other nodes declare it dead", detected, "detected by gossip")
     _add_gaps(screen, traffic, killed)
     with screen.step("all packages work while a node is dead") as row:
         for use in PACKAGES:
@@ -119,13 +119,13 @@ def _kill_a_shop(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
         victim.start()
         traffic.wait_for_progress(PROGRESS)
         cluster.wait_until_complete()
-        row.detail = f"{late_shop.name} is new; {len(cluster.running)} nodes, no key lacks a copy"
+        row.detail = f"{late_shop.name} is new; {len(cluster.running)} nodes, fully replicated"
 
 
 def _add_gaps(screen: Screen, traffic: Traffic, since: float) -> None:
     for worker in traffic.workers:
         gap = worker.longest_gap(since)
-        screen.add(f"  longest gap: {worker.what}", gap, "between two acknowledgements")
+        screen.add(f"  longest gap: {worker.what}", gap, "between two acknowledgments")
 
 
 def _kill_the_leader(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
@@ -136,7 +136,7 @@ def _kill_the_leader(cluster: Cluster, screen: Screen, traffic: Traffic) -> None
         detected, elected, leader = _wait_for_new_leader(cluster, victim, killed)
         traffic.wait_for_progress(PROGRESS)
         row.detail = f"SIGKILL to {victim.name}"
-    screen.add("  all other nodes see it dead", detected, "detected by gossip")
+    screen.add("  all other nodes declare it dead", detected, "detected by gossip")
     screen.add("  all nodes agree on a new leader", elected, leader.name)
     _add_gaps(screen, traffic, killed)
     with screen.step("the killed leader restarts") as row:
@@ -154,10 +154,11 @@ def _kill_the_leader(cluster: Cluster, screen: Screen, traffic: Traffic) -> None
 def _wait_for_new_leader(
     cluster: Cluster, victim: Node, killed: float
 ) -> tuple[float, float, Node]:
-    """Wait until all nodes see `victim` dead and agree on a new leader.
+    """Wait until all nodes have declared `victim` dead and agree on a new leader.
 
     Returns:
-        Time until the death was detected [s], time until the election [s], and the new leader.
+        The seconds until the failure was detected, the seconds until the election completed, and
+        the new leader.
     """
     times: dict[str, float] = {}
 
@@ -169,28 +170,28 @@ def _wait_for_new_leader(
             times.setdefault("detected", time.monotonic() - killed)
         return leader if len(times) == 2 else None
 
-    leader = cluster.wait_until(both, f"all nodes see {victim.name} dead and agree on a new leader")
+    leader = cluster.wait_until(
+        both, f"all nodes see {victim.name} as dead and agree on a new leader"
+    )
     return times["detected"], times["elected"], leader
 
 
 def _check_calls(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
-    with screen.step("no call has failed") as row:
+    with screen.step("no call failed") as row:
         orders = traffic.orders
         missed = {node.name for node in cluster.running} - orders.per_node.keys()
         if missed:
-            raise FailedError(
-                f"these nodes have acknowledged no order: {', '.join(sorted(missed))}"
-            )
+            raise FailedError(f"these nodes acknowledged no orders: {', '.join(sorted(missed))}")
         endpoints = [each for node in cluster.running for each in node.status()["endpoints"]]
         retries = sum(endpoint["retries"] for endpoint in endpoints)
         row.detail = (
-            f"{orders.count} orders on {len(orders.per_node)} nodes, no failure on a running "
+            f"{orders.count} orders on {len(orders.per_node)} nodes, no failures on a running "
             f"node, {retries} internal retries"
         )
 
 
 def _check_writes(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
-    with screen.step("no acknowledged write is lost") as row:
+    with screen.step("no acknowledged write was lost") as row:
         written, kept, placed = (worker.count for worker in traffic.workers)
         for node in cluster.running:
             _check_config(node, written)
@@ -198,7 +199,7 @@ def _check_writes(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
         row.detail = (
             f"{written} config writes and {kept} store writes found on {len(cluster.running)} nodes"
         )
-    with screen.step("no order is lost, no item is sold twice") as row:
+    with screen.step("no order was lost, no item was sold twice") as row:
         _check_orders(cluster, placed)
         row.detail = f"{placed} orders found, the remaining stock is correct"
 
@@ -213,22 +214,22 @@ def _check_config(node: Node, count: int) -> None:
 
 
 def _check_store(node: Node, count: int) -> None:
-    """Check that the node reads every store write."""
+    """Check that every acknowledged KV write is readable from this node."""
     with node.stream("kv.scan", bucket="ledger") as items:
         found = {item["key"]: item["value"] for item in items}
     if found != {f"w{number:05}": number for number in range(1, count + 1)}:
-        raise FailedError(f"store: of {count} writes, {len(found)} are found", node)
+        raise FailedError(f"store: found {len(found)} of {count} writes", node)
 
 
 def _check_orders(cluster: Cluster, count: int) -> None:
-    """Check that every order exists and that the stock is reduced by exactly the sold items."""
+    """Check that every order exists and that the stock dropped by exactly the quantity sold."""
     nodes = cluster.running
     for number in range(1, count + 1):
         node = nodes[number % len(nodes)]
         wanted = order(number)
         found = node.call("orders.find", wanted["id"])
         if found != wanted:
-            raise FailedError(f"order {number} is lost: found {found}", node)
+            raise FailedError(f"order {number} was lost: got {found}", node)
     sold = dict.fromkeys(ITEMS, 0)
     for number in range(1, count + 1):
         sold[str(order(number)["item"])] += count_of(number)
@@ -242,11 +243,11 @@ def _check_orders(cluster: Cluster, count: int) -> None:
 
 
 def run_on(cluster: Cluster) -> None:
-    """Let the cluster run with an order now and then, until Ctrl-C."""
+    """Keep the cluster running with a trickle of orders until Ctrl-C."""
     console = _console(cluster.nodes[0])
     show = f"the console is at {console}, and " if console else ""
     print(
-        f"\nThe cluster runs on until Ctrl-C: {show}`microos --help` lists commands for another "
+        f"\nThe cluster keeps running until Ctrl-C: {show}`microos --help` lists commands to try in another "
         f"shell, after `export MICROOS_CLUSTER={CLUSTER}`.",
         file=sys.stderr,
     )

@@ -1,4 +1,4 @@
-"""The output of the demo: a line per finished step, or a live view, and a final table."""
+"""The demo's output: a line per finished step or a live view, followed by a summary table."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Screen:
 
     @contextmanager
     def step(self, what: str) -> Iterator[Row]:
-        """Measure the block as one step. The block sets `row.detail` to its result."""
+        """Time the block as one step. The block should store its result in `row.detail`."""
         row = Row(what)
         self.rows.append(row)
         began = time.monotonic()
@@ -39,7 +39,7 @@ class Screen:
         self.finish(row, time.monotonic() - began)
 
     def add(self, what: str, seconds: float, detail: str) -> None:
-        """Add a step that the caller has measured."""
+        """Add a step that the caller has already timed."""
         row = Row(what, detail=detail)
         self.rows.append(row)
         self.finish(row, seconds)
@@ -82,7 +82,9 @@ def live_view(cluster: Cluster, screen: Screen) -> AbstractContextManager[object
         return [node.name, status["role"], alive, f"{status['raft_term']}", applied, entries]
 
     def view() -> Group:
-        nodes = Table("node", "role", "sees", "term", "applied", "store", box=None, padding=(0, 2))
+        nodes = Table(
+            "node", "role", "members", "term", "applied", "store", box=None, padding=(0, 2)
+        )
         for node in cluster.all:
             if node.starts:
                 nodes.add_row(*columns(node))

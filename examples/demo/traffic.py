@@ -1,10 +1,11 @@
-"""Sends orders and writes to the cluster while nodes are killed and restarted.
+"""Sends orders and writes to the cluster while nodes are being killed and restarted.
 
-Each operation is repeated on one node after another until it is acknowledged. Repeating is safe:
+Each operation is retried on successive nodes until it is acknowledged. This is safe because all
+three are idempotent:
 
-- A config write names the version that it replaces.
-- A repeated store write has the same value.
-- `orders.place` handles each order id once.
+- A config write is conditional on the version that it replaces.
+- A retried KV write stores the same value.
+- `orders.place` deduplicates by order ID.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from demo.processes import TIMEOUT, Cluster, FailedError, Node
 from microos.errors import MicroosError, UnavailableError, UncertainError, root_cause
 
 PAUSE = 0.02
-"""Pause between two operations, so that the nodes get enough CPU time on a small machine [s]."""
+"""Seconds between operations, which leaves the nodes enough CPU time on a small machine."""
 
 ITEMS = ("book", "pen", "lamp")
 INITIAL_STOCK = 100_000
@@ -27,18 +28,18 @@ PRICE_CENTS = 250
 
 
 class Worker(threading.Thread):
-    """A thread that runs operations 1, 2, 3, …, each until it is acknowledged."""
+    """A thread that runs operations 1, 2, 3, …, retrying each until it is acknowledged."""
 
     def __init__(
         self, what: str, cluster: Cluster, do: Callable[[Node, int], None], *, strict: bool
     ) -> None:
-        """Create the thread; `start` runs it.
+        """Create the thread without starting it.
 
         Args:
-            what: Name of the operation, e.g. `order`.
-            do: Runs an operation on a node. A `MicroosError` means that it is not acknowledged.
-            strict: Fail if a running node refuses an operation. Its outcome may be uncertain if
-                another node was killed that took part in it.
+            what: The name of the operation, such as `order`.
+            do: Runs an operation on a node, and raises `MicroosError` if it isn't acknowledged.
+            strict: Whether to fail if a running node rejects an operation. An uncertain outcome is
+                still allowed, because another node involved in it may have been killed.
         """
         super().__init__(name=what, daemon=True)
         self.what = what
@@ -47,10 +48,10 @@ class Worker(threading.Thread):
         self._next_node = self._nodes(cluster)
         self._stopping = threading.Event()
         self.acknowledged: list[float] = []
-        """The times at which the operations were acknowledged [s]."""
+        """The `time.monotonic()` at which each operation was acknowledged."""
         self.attempts = 0
         self.per_node: dict[str, int] = {}
-        """Number of operations that each node has acknowledged."""
+        """The number of operations acknowledged by each node."""
         self.error: BaseException | None = None
 
     @staticmethod
@@ -63,7 +64,7 @@ class Worker(threading.Thread):
         try:
             while not self._stopping.wait(PAUSE):
                 self._repeat_until_acknowledged(len(self.acknowledged) + 1)
-        except BaseException as error:  # Raised again by `Traffic`.
+        except BaseException as error:  # `Traffic` re-raises this.
             self.error = error
 
     def _repeat_until_acknowledged(self, number: int) -> None:
@@ -92,21 +93,21 @@ class Worker(threading.Thread):
         return len(self.acknowledged)
 
     def has(self, count: int) -> bool:
-        """Return whether `count` operations are acknowledged, or the thread has failed."""
+        """Return whether `count` operations have been acknowledged or the thread has failed."""
         return self.count >= count or self.error is not None
 
     def stop(self) -> None:
-        """End the thread after its current operation."""
+        """Stop the thread after its current operation."""
         self._stopping.set()
 
     def longest_gap(self, since: float) -> float:
-        """Return the longest time between two acknowledgements after `since` [s]."""
+        """Return the longest interval between acknowledgments after `since`, in seconds."""
         times = [since, *(moment for moment in self.acknowledged if moment > since)]
         return max((b - a for a, b in itertools.pairwise(times)), default=0.0)
 
 
 class Traffic:
-    """The three threads: config writes, store writes and orders."""
+    """The three load generators: config writes, KV writes and orders."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -124,10 +125,10 @@ class Traffic:
             worker.start()
 
     def wait_for_progress(self, count: int) -> None:
-        """Wait until each thread has `count` more operations acknowledged.
+        """Wait until each thread has completed `count` more operations.
 
         Raises:
-            FailedError: An operation has failed.
+            CheckFailedError: If an operation fails.
         """
         goals = [(worker, worker.count + count) for worker in self.workers]
         for worker, goal in goals:
@@ -137,7 +138,7 @@ class Traffic:
             _raise_error(worker)
 
     def stop(self) -> None:
-        """End all threads. Raise the error of a thread that has failed."""
+        """Stop all threads, and re-raise the error of any that failed."""
         for worker in self.workers:
             worker.stop()
         for worker in self.workers:
@@ -157,7 +158,7 @@ def _write_config(node: Node, number: int) -> None:
     except UnavailableError:
         raise  # The write had no effect.
     except MicroosError:
-        # The write may have succeeded. Then the value is there.
+        # The write may have succeeded anyway, so read it back.
         if node.ask("config.get", path=path, latest=True)["value"] != number:
             raise
 
@@ -167,7 +168,7 @@ def _write_store(node: Node, number: int) -> None:
     if number > 1:
         found = node.ask("kv.get", bucket="ledger", key=f"w{number - 1:05}")["value"]
         if found != number - 1:
-            raise FailedError(f"store write {number - 1} is lost: found {found}", node)
+            raise FailedError(f"store write {number - 1} was lost: got {found}", node)
     node.ask("kv.put", bucket="ledger", key=f"w{number:05}", value=number)
 
 
@@ -186,4 +187,4 @@ def _place_order(node: Node, number: int) -> None:
     receipt = node.call("orders.place", order(number))
     wanted = {"order_id": f"o-{number}", "charged_cents": PRICE_CENTS * count_of(number)}
     if receipt != wanted:
-        raise FailedError(f"order {number}: expected {wanted}, found {receipt}", node)
+        raise FailedError(f"order {number}: expected {wanted}, got {receipt}", node)

@@ -166,5 +166,5 @@ async def serve(cluster: Cluster, machine: int, database: str) -> None:
             for node in cluster.nodes
         )
 
-    await cluster.wait_until(is_known, 10.0, f"all nodes know the database {database}")
+    await cluster.wait_until(is_known, 10.0, f"all nodes have discovered the database {database}")
     await cluster[machine].db.table("orders", Order, database=database).put("o-1", Order(1))

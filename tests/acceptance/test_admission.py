@@ -242,7 +242,7 @@ def test_a_machine_that_lost_its_admission_response_joins_after_its_token_expire
 
         async def unanswered(*args: Any) -> None:
             await answered(*args)
-            raise UnavailableError("no answer")
+            raise UnavailableError("no response")
 
         monkeypatch.setattr(credentials, "request_admission", unanswered)
         assert await ask(cluster, token, disk) == "deadline"
@@ -349,7 +349,7 @@ def test_a_rejection_by_a_partitioned_member_is_not_permanent() -> None:
         cluster.partition([2, 3], [0, 1])
         members = cluster[3]._kernel.admission
         assert members is not None
-        await cluster.wait_until(lambda: bool(members.keys.admission_error), 20.0, "n2 refused n3")
+        await cluster.wait_until(lambda: bool(members.keys.admission_error), 20.0, "n2 rejected n3")
         cluster.heal()
         await cluster.wait_until(
             lambda: not members.keys.admission_error, 20.0, "n3 was well again"
@@ -484,7 +484,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
     run_cluster(scenario, 5, seed=6, first=0, settings=SETTINGS)
 
 
-def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secrets_stay_readable_across_key_rotations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "KEYS_MAX", 2)
     monkeypatch.setattr("microos._cluster.admission.keys.KEYS_MAX", 2)
 
@@ -506,7 +506,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
         for _ in range(2):
             before = cluster[2].auth.cluster.secret()
             await cluster[2].auth.cluster.rotate_keys()
-            await cluster.wait_until(is_sealed_again, 10.0, "the value was sealed again")
+            await cluster.wait_until(is_sealed_again, 10.0, "the value was re-encrypted")
             assert [node.config.get("db.password") for node in cluster.nodes] == ["hidden"] * 3
             assert cluster[2].auth.cluster.secret() != before
         with pytest.raises(RejectedError, match="the backup cannot be restored"):
@@ -523,7 +523,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
     run_cluster(scenario, 4, seed=8, first=0, settings=SETTINGS)
 
 
-def test_no_secret_is_lost_if_keys_are_replaced_many_times_at_once(
+def test_no_secret_is_lost_in_many_concurrent_key_rotations(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(admission, "KEYS_MAX", 2)
@@ -545,7 +545,7 @@ def test_no_secret_is_lost_if_keys_are_replaced_many_times_at_once(
     run_cluster(scenario, 3, seed=13, first=0, settings=SETTINGS)
 
 
-def test_locks_of_an_excluded_machine_are_free_at_once() -> None:
+def test_revoking_a_machine_releases_its_locks_immediately() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2, 3)
         await cluster.ready()
@@ -578,7 +578,7 @@ def test_locks_of_an_excluded_machine_are_free_at_once() -> None:
     run_cluster(scenario, 4, seed=9, first=0, settings=SETTINGS)
 
 
-def test_an_excluded_machine_leaves_no_join_token_behind() -> None:
+def test_revoking_a_machine_revokes_its_join_tokens() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2, 3)
         await has_three_voters(cluster)
@@ -604,7 +604,7 @@ def test_an_excluded_machine_leaves_no_join_token_behind() -> None:
     run_cluster(scenario, 4, seed=2, first=0, settings=SETTINGS)
 
 
-def test_a_machine_with_a_second_id_is_excluded_by_its_name() -> None:
+def test_a_machine_with_a_second_id_is_revoked_by_name() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await has_three_voters(cluster)
@@ -625,7 +625,7 @@ def test_a_machine_with_a_second_id_is_excluded_by_its_name() -> None:
     run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
 
 
-def test_a_recorded_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     recorded: list[bytes] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -658,7 +658,7 @@ def test_a_recorded_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
     assert recorded
 
 
-def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
+def test_a_certificate_is_invalidated_with_its_signing_key() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         await join(cluster, 1)
@@ -705,7 +705,7 @@ async def dial_as(
     return connection
 
 
-def test_others_may_send_the_commands_of_an_observer_whose_log_cannot_begin(
+def test_members_may_forward_commands_for_an_observer_that_cannot_create_its_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(client, "LOG_RETRY", 1.0)
@@ -719,7 +719,9 @@ def test_others_may_send_the_commands_of_an_observer_whose_log_cannot_begin(
         cluster.disk(number, full=True)
         cluster.crash(1 if number != 1 else 2)
         await cluster.wait_until(
-            lambda: "full" in observer.statistics().reason, 60.0, "a log that cannot begin"
+            lambda: "full" in observer.statistics().reason,
+            60.0,
+            "the observer cannot create its log",
         )
         # The observer alternates between following the leader and the other member.
         for value in range(5):
@@ -731,7 +733,7 @@ def test_others_may_send_the_commands_of_an_observer_whose_log_cannot_begin(
     run_cluster(scenario, 4, seed=6, first=0, settings=settings)
 
 
-def test_no_member_can_pose_as_another() -> None:
+def test_no_member_can_impersonate_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await join(cluster, 3, "orders")

@@ -156,7 +156,7 @@ def frames(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return sent
 
 
-def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
+def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
     hashes: list[str], frames: Counter[str]
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -235,7 +235,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
     run_cluster(scenario, 3, seed=1, settings=SETTINGS, services=services)
 
 
-def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
+def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, b, c = cluster.nodes
@@ -316,7 +316,7 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         assert b.auth.audit(limit=1)[0].actor == "root"
         await becomes_invalid(cluster, cluster.nodes, revoked.access_token, soon)
         assert await is_valid(c, kept.access_token)
-        for text in (login.refresh_token, "nonsense", ""):
+        for text in (login.refresh_token, "garbage", ""):
             assert not await is_valid(c, text)
 
         # Removing a scope or changing the secret invalidates the account's tokens.
@@ -382,7 +382,9 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
     assert len(looks) == 1
 
 
-def test_a_secret_that_is_replaced_meanwhile_gets_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     original = TokenIssuer._signing_key
 
     async def scenario(cluster: Cluster) -> None:
@@ -501,7 +503,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
     )
 
 
-def test_a_new_node_decides_nothing_before_it_knows_the_rules() -> None:
+def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].auth.accounts.create("root", scopes=["admin"])
@@ -517,7 +519,9 @@ def test_a_new_node_decides_nothing_before_it_knows_the_rules() -> None:
     run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2)
 
 
-def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_partitioned_node_issues_tokens_for_a_limited_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(issuer, "ACCESS_TOKEN_TTL_MAX", 6)
 
     async def scenario(cluster: Cluster) -> None:
@@ -561,7 +565,7 @@ def encodings(secret: bytes) -> set[bytes]:
     }
 
 
-def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scan every byte that a scenario produces. The public name `billing` is the control."""
     sent: list[bytes] = []
     original, seal = LinkManager.send_each, Keyring.encrypt
@@ -622,7 +626,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
             a.statistics(),
             login,
         )
-        places["answers"] = repr(answers).encode()
+        places["responses"] = repr(answers).encode()
         places["log lines"] = "\n".join(
             f"{note.what!r} {record_of(note.source, note.what)}" for note in cluster.notes
         ).encode()
@@ -633,7 +637,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
 
     hidden = set().union(*(encodings(text.encode()) for text in secrets), *map(encodings, keys))
     assert [name for name, data in places.items() if any(text in data for text in hidden)] == []
-    for name in ("answers", "log lines", "packets"):
+    for name in ("responses", "log lines", "packets"):
         assert b"billing" in places[name], name
     for member in ("n0", "n1", "n2"):
         assert any(b"billing" in data for name, data in places.items() if name.startswith(member))
@@ -659,7 +663,7 @@ def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
     run_cluster(scenario, 2, seed=6, settings=SETTINGS, services=services)
 
 
-def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
+def test_a_user_cannot_borrow_the_permissions_of_a_service() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a = cluster[0]
@@ -682,7 +686,7 @@ def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
     run_cluster(scenario, 3, seed=9, first=2, settings=SETTINGS, services=services)
 
 
-def test_forged_tokens_do_not_keep_a_node_waiting_that_is_cut_off() -> None:
+def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, _, c = cluster.nodes
@@ -726,7 +730,7 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
     assert len(looks) == 1
 
 
-def test_a_new_password_ends_logins_that_have_just_begun() -> None:
+def test_a_password_change_revokes_logins_that_have_just_started() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, c = cluster[0], cluster[2]
@@ -756,7 +760,7 @@ def test_a_new_password_ends_logins_that_have_just_begun() -> None:
     run_cluster(scenario, 3, seed=7, settings=SETTINGS)
 
 
-def test_a_call_succeeds_although_the_callee_has_lost_the_token() -> None:
+def test_a_call_succeeds_when_the_callee_has_lost_the_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, b = cluster.nodes

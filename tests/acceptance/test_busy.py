@@ -147,7 +147,7 @@ def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(cl
     run_cluster(scenario, 4, seeds=2, first=2, services=lambda n: [service] * (n == CALLEE))
 
 
-def test_the_verdict_moves_idempotent_calls_and_streams_to_another_instance() -> None:
+def test_a_dead_verdict_fails_over_idempotent_calls_and_streams() -> None:
     solver = Solver()
 
     async def scenario(cluster: Cluster) -> None:

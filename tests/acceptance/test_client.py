@@ -39,7 +39,7 @@ async def start_client(cluster: Cluster, number: int) -> microos.Node:
     return cluster[number]
 
 
-def test_a_client_uses_everything_but_owns_nothing_and_never_votes() -> None:
+def test_a_client_uses_every_feature_but_owns_no_replicas_and_never_votes() -> None:
     work = Work(0, 1, 2)
 
     async def scenario(cluster: Cluster) -> None:
@@ -70,7 +70,7 @@ def test_a_client_uses_everything_but_owns_nothing_and_never_votes() -> None:
     run_cluster(scenario, 4, seed=31, first=3, services=work)
 
 
-def test_the_newest_config_at_a_client_has_all_acknowledged_changes() -> None:
+def test_a_latest_config_read_on_a_client_sees_all_acknowledged_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         client = await start_client(cluster, 3)
@@ -145,7 +145,7 @@ async def following(cluster: Cluster, number: int) -> tuple[microos.Node, int]:
 
 
 @pytest.mark.seeds(1)
-def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(seed: int) -> None:
+def test_a_client_leaves_a_member_that_is_partitioned_from_the_others(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         client, source = await following(cluster, 5)
@@ -229,7 +229,7 @@ def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
     monkeypatch.setattr(streamer, "_SharedSnapshot", Snapshot)
 
 
-def test_streams_to_clients_share_one_copy_of_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_feeds_share_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     copies: list[Index] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -311,7 +311,7 @@ def test_the_first_call_of_a_client_finds_a_service_with_a_long_schema() -> None
     )
 
 
-def test_a_client_that_missed_more_than_the_log_has_continues_from_a_snapshot() -> None:
+def test_a_client_behind_the_compacted_log_resumes_from_a_snapshot() -> None:
     settings = microos.Settings.local()
     settings = settings.replace(raft={"snapshot_after_entries": 5, "trailing_bytes": 0})
 
@@ -327,7 +327,7 @@ def test_a_client_that_missed_more_than_the_log_has_continues_from_a_snapshot() 
     run_cluster(scenario, 4, seed=37, first=3, settings=settings)
 
 
-def test_a_client_keeps_up_with_large_events_without_copies_of_the_state(
+def test_a_client_keeps_up_with_large_events_without_snapshots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     settings = microos.Settings.local()
@@ -359,7 +359,7 @@ def test_clients_follow_members_and_no_other_clients() -> None:
     run_cluster(scenario, 6, seed=38, seeds=1, first=1)
 
 
-def test_a_client_never_founds_a_cluster_and_says_what_it_waits_for() -> None:
+def test_a_client_never_bootstraps_and_reports_what_it_is_waiting_for() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.start(0, client=True, bootstrap="join", data_dir=None)
         await cluster.machines[0].opened.wait()
@@ -435,7 +435,7 @@ def test_logs_and_metrics_need_no_node() -> None:
     assert set(ended.stdout.split()) == set(needed.split())
 
 
-def test_a_node_starts_only_the_parts_that_are_used() -> None:
+def test_a_node_starts_only_the_components_that_are_used() -> None:
     """Compare the running tasks before and after a client first uses a component."""
     work = Work(0)
 

@@ -316,7 +316,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
         took = time.process_time() - begun
         assert cluster[1].config._machine.snapshot() == state
         # This is the CPU time of both nodes, so only fail on a gross slowdown.
-        print(f"a new node catches up in {took:.2f} s of 5 s")
+        print(f"a new node catches up in {took:.2f} s (budget: 5 s)")
         assert took < 50.0
 
     run_cluster(scenario, 2, seed=9)

@@ -116,7 +116,7 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
     run_cluster(scenario, 4, seed=1, middleware=[refuse])
 
 
-def test_changes_of_fifty_tasks_on_all_nodes_are_not_lost() -> None:
+def test_concurrent_updates_from_fifty_tasks_on_all_nodes_are_not_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for number in (0, 1):
@@ -173,7 +173,7 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
     run_cluster(scenario, 4, seed=3)
 
 
-def test_a_node_whose_clock_is_wrong_keeps_to_the_clock_of_the_database(server: Server) -> None:
+def test_a_node_with_a_skewed_clock_uses_the_database_clock(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         server.rows.time = cluster.machines[2].machine_clock.wall  # type: ignore[method-assign]
@@ -222,7 +222,7 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
     run_cluster(scenario, 3, seed=6, within=60.0)
 
 
-def test_another_database_of_the_same_name_is_refused() -> None:
+def test_another_database_with_the_same_name_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         refused: list[str] = []
@@ -255,7 +255,7 @@ def test_another_database_of_the_same_name_is_refused() -> None:
     run_cluster(scenario, 3, seed=4)
 
 
-def test_a_password_is_changed_without_a_restart_and_never_shown(server: Server) -> None:
+def test_a_password_is_rotated_without_a_restart_and_never_revealed(server: Server) -> None:
     server.password = "first/pw"
 
     async def scenario(cluster: Cluster) -> None:

@@ -32,7 +32,9 @@ def test_fifty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_seco
         cluster[31].discovery.announce("orders", version="2", endpoints=("place", "cancel"))
 
         seen = all_nodes_see(cluster, "orders", "n31")
-        await cluster.wait_until(seen, cluster.bounds.G + 1.0, "all nodes know the service")
+        await cluster.wait_until(
+            seen, cluster.bounds.G + 1.0, "all nodes have discovered the service"
+        )
 
         for node in cluster.nodes:
             (instance,) = node.discovery.instances("orders")
@@ -126,7 +128,7 @@ def test_restarted_seed_rejoins_its_cluster() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("away", [0.5, 20.0])
-def test_cluster_recovers_after_all_seeds_restart_at_once(away: float) -> None:
+def test_cluster_recovers_after_all_seeds_restart_simultaneously(away: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         ids = [node.id for node in cluster.nodes]
@@ -207,7 +209,7 @@ def test_reading_one_of_a_thousand_services_is_fast() -> None:
             assert len(discovery.instances(f"service-{service % 4}-{service // 4}")) == 1
         took = (time.perf_counter() - begun) / 1000
 
-        print(f"discovery.instances {took * 1e6:.2f} us of 50 us")
+        print(f"discovery.instances {took * 1e6:.2f} us (budget: 50 us)")
         assert took < 5e-3  # Only fail on a gross slowdown.
 
     run_cluster(scenario, 4)

@@ -217,7 +217,7 @@ def test_versions_withdrawn_services_and_restarts_leave_no_old_instance() -> Non
     run_cluster(scenario, 3)
 
 
-def test_long_records_and_values_reach_every_node_without_long_packets() -> None:
+def test_large_records_and_values_reach_every_node_without_oversized_packets() -> None:
     schema = b'{"$defs": {"Line": {"properties": {"sku": {"type": "string"}}}}, "arguments": %s}'
     nested = schema % (b'[{"items": {"$ref": "#/$defs/Line"}}%s]' % (b" " * 240))
     names = tuple(f"endpoint-{number:03}" for number in range(200))
@@ -244,7 +244,7 @@ def test_long_records_and_values_reach_every_node_without_long_packets() -> None
     run_cluster(scenario, 5)
 
 
-def test_every_node_answers_about_endpoints_heartbeats_and_history() -> None:
+def test_every_node_reports_endpoints_heartbeats_and_history() -> None:
     def services(number: int) -> list[Service]:
         service = Service("orders", version=str(number % 2))
 

@@ -189,7 +189,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
 # Consumer groups and crashes.
 
 
-def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
+def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None:
     group = Group("mailer", 0, 1, 2)
 
     async def scenario(cluster: Cluster) -> None:
@@ -198,7 +198,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
         for id in range(60):
             await topic.publish(id)
         await cluster.sleep(1.0)
-        assert sorted(group.values) == list(range(60)), "each event goes to one member"
+        assert sorted(group.values) == list(range(60)), "each event goes to exactly one consumer"
         assert {run.machine for run in group.runs} == {0, 1, 2}
 
         leader = cluster.leader()
@@ -215,7 +215,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
         unacknowledged = {run.value for run in group.runs if run.machine == leader} - {*range(60)}
         assert len(unacknowledged) == limits.EVENTS_RUNNING
         last = await topic.publish(400, key=key_of(cluster, leader))
-        assert 400 not in group.values, "its member handles as many events as it may"
+        assert 400 not in group.values, "its consumer is at its concurrency limit"
         cluster.crash(leader)
         begun = cluster.now
 
@@ -276,7 +276,7 @@ class Publisher:
 
 
 @pytest.mark.prop
-def test_groups_get_all_events_in_order_while_members_and_leaders_crash(scale: int) -> None:
+def test_groups_get_all_events_in_order_while_consumers_and_leaders_crash(scale: int) -> None:
     groups = [Group("mailer", 0, 1, 2, type=Any), Group("stock", 2, 3, 4, type=Any)]
     size = 25 * min(scale, 5)
     acknowledged: list[tuple[str, str, int]] = []
@@ -312,7 +312,7 @@ def test_groups_get_all_events_in_order_while_members_and_leaders_crash(scale: i
     for group in groups:
         first = list(dict.fromkeys(map(tuple, group.values)))
         assert sorted(first) == sorted(acknowledged)
-        assert by_key(first) == by_key(acknowledged), "in the order of publishing"
+        assert by_key(first) == by_key(acknowledged), "events arrive in publication order"
 
 
 def by_key(values: Iterable[tuple[str, str, int]]) -> dict[str, list[int]]:
@@ -322,7 +322,7 @@ def by_key(values: Iterable[tuple[str, str, int]]) -> dict[str, list[int]]:
     return found
 
 
-def test_larger_side_of_a_partition_publishes_and_both_sides_send_messages() -> None:
+def test_majority_side_of_a_partition_publishes_and_both_sides_send_messages() -> None:
     group = Group("mailer", 0, 3)
 
     async def scenario(cluster: Cluster) -> None:
@@ -385,7 +385,7 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
     run_cluster(scenario, 3, seed=54, settings=SETTINGS, services=members(slow, fast))
 
 
-def test_member_that_was_suspended_begins_no_event_of_another_member() -> None:
+def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None:
     group = Group("mailer", 0, 1)
 
     async def take_a_while(run: Run) -> None:
@@ -407,7 +407,7 @@ def test_member_that_was_suspended_begins_no_event_of_another_member() -> None:
     run_cluster(scenario, 3, seed=59, settings=SETTINGS, services=members(group))
 
 
-def test_failing_event_is_repeated_with_growing_pauses_and_then_becomes_a_dead_letter() -> None:
+def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
     group = Group("mailer", 0, 1, type=Order, attempts=5)
 
     async def fail(run: Run) -> None:
@@ -433,7 +433,7 @@ def test_failing_event_is_repeated_with_growing_pauses_and_then_becomes_a_dead_l
         pauses = [later.begun - run.begun for run, later in pairwise(runs)]
         assert [round(pause, 1) for pause in pauses] == [1.0, 2.0, 4.0, 8.0]
         wrong, failed = await events.search("order.*.dlq")
-        assert failed.time - wrong.time > 15.0, "the time of a dead letter is that of its failure"
+        assert failed.time - wrong.time > 15.0, "a dead letter is timestamped when it fails"
         assert (wrong.value, failed.value) == ({"id": "nine"}, {"id": 7, "item": "book"})
         assert (wrong.metadata["microos.attempts"], failed.metadata["microos.attempts"]) == (
             "1",
@@ -448,7 +448,7 @@ def test_failing_event_is_repeated_with_growing_pauses_and_then_becomes_a_dead_l
         again = group.runs[-1].event
         assert (again.attempt, again.id, again.metadata["shop"]) == (1, "seven", "paris")
         await cluster.sleep(1.0)
-        assert await events.retry("order.placed") == 1, "the one that has failed again"
+        assert await events.retry("order.placed") == 1, "only the event that failed again"
 
     cluster = run_cluster(scenario, 3, seed=55, settings=SETTINGS, services=members(group))
 
@@ -552,7 +552,7 @@ async def chunk_files(cluster: Cluster, machine: int) -> list[str]:
     return [name for name in names if name.startswith("events-")]
 
 
-def test_events_are_kept_for_their_time_and_size_during_an_hour() -> None:
+def test_age_and_size_retention_hold_for_an_hour() -> None:
     settings = SETTINGS.replace(
         raft={"snapshot_after_entries": 50, "election_timeout_max": 8.0, "heartbeat_interval": 1.0}
     )
@@ -713,7 +713,7 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
     )
 
 
-def test_a_group_is_deleted_once_it_has_no_members() -> None:
+def test_a_group_can_be_deleted_once_it_has_no_consumers() -> None:
     mails = microos.Service("mails")
 
     @mails.on("order.placed", durable=True, group="mailer")

@@ -109,7 +109,7 @@ def test_every_node_reads_a_value_until_it_is_deleted(consistency: str) -> None:
     run_cluster(scenario, seed=1)
 
 
-def test_node_without_copies_can_put_get_and_delete() -> None:
+def test_node_without_replicas_can_put_get_and_delete() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.start(4, ring=replace(cluster.settings.ring, participate=False))
         await ready(cluster)
@@ -184,7 +184,7 @@ def pulled(cluster: Cluster) -> int:
 
 
 @pytest.mark.slow
-def test_joining_node_copies_its_share_under_load_and_every_key_stays_readable() -> None:
+def test_joining_node_fetches_its_share_under_load_and_every_key_stays_readable() -> None:
     count, rate = 10_000, 128 * 1024
     keys = [f"key {n:05d}" for n in range(count)]
     size = 24 + len(name_of("things", keys[0].encode())) + len(b"\xcd\x00\x00")
@@ -253,7 +253,7 @@ async def fill(cluster: Cluster, number: int, keys: list[str]) -> None:
                 nursery.start_soon(things.put, keys[value], value)
 
 
-def test_orderly_leave_loses_nothing_even_with_a_single_remaining_owner() -> None:
+def test_graceful_leave_loses_nothing_even_with_a_single_remaining_owner() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
         await bucket(cluster, 0).put("early", -1)
@@ -298,7 +298,7 @@ def test_four_of_five_nodes_leave_in_turn_and_nothing_is_lost() -> None:
 
 
 @pytest.mark.seeds(1)
-def test_all_copies_are_restored_after_a_crash(seed: int) -> None:
+def test_all_replicas_are_restored_after_a_crash(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
         keys = [f"key {n}" for n in range(500)]
@@ -318,7 +318,7 @@ def test_all_copies_are_restored_after_a_crash(seed: int) -> None:
                 for found in (copies(cluster, key) for key in keys)
             )
 
-        took = await cluster.wait_until(is_replicated, 60.0, "every key has all copies")
+        took = await cluster.wait_until(is_replicated, 60.0, "every key is fully replicated")
         assert took <= 30 * cluster.bounds.T
 
         # With the replicas restored, a second crash loses nothing either.
@@ -420,7 +420,7 @@ async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> Non
 
 
 @pytest.mark.slow
-def test_time_to_live_does_not_depend_on_wall_clocks() -> None:
+def test_ttl_does_not_depend_on_wall_clocks() -> None:
     hour, ttl = 3600.0, 1200.0
     wan = Settings.wan()
     settings = replace(wan, kv=replace(wan.kv, compare_interval=60.0))
@@ -531,7 +531,7 @@ def test_delete_during_a_slot_transfer_is_not_undone() -> None:
 
 
 @pytest.mark.parametrize("duration", [2.0, 12.0])
-def test_copies_converge_to_the_highest_version_after_a_partition(duration: float) -> None:
+def test_replicas_converge_to_the_highest_version_after_a_partition(duration: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
         keys = [f"key {n}" for n in range(40)]
@@ -610,7 +610,7 @@ def test_only_one_of_twenty_clients_creates_an_absent_key(seed: int) -> None:
     run_cluster(scenario, seed=100 + seed)
 
 
-def test_a_full_store_refuses_values_and_says_why() -> None:
+def test_a_full_store_rejects_writes_with_a_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:

@@ -188,7 +188,7 @@ def test_a_watch_always_receives_the_newest_state() -> None:
     run_cluster(scenario, seed=170)
 
 
-def test_a_stale_copy_is_repaired_by_a_read_and_without_one() -> None:
+def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
         stale, writer = 0, 1
@@ -242,7 +242,7 @@ def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
     run_cluster(scenario, 3, seed=130, settings=settings_with(kv={"memory": limits.MIB}))
 
 
-def test_operations_on_many_keys_share_their_requests() -> None:
+def test_multi_key_operations_batch_their_requests() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
         # Let the initial transfer finish, so that its requests aren't counted.

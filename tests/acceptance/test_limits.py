@@ -86,7 +86,7 @@ async def known(cluster: Cluster, count: int) -> None:
     await cluster.wait_until(lambda: all(reachable(node) == count for node in cluster.nodes), 5.0)
 
 
-def test_calls_above_a_rate_are_refused_with_the_time_to_wait() -> None:
+def test_calls_above_a_rate_limit_are_rejected_with_retry_after() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
         load, begun = Load(cluster), cluster.now
@@ -100,7 +100,7 @@ def test_calls_above_a_rate_are_refused_with_the_time_to_wait() -> None:
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10))
 
 
-def test_calls_that_wait_run_in_order_and_within_their_deadlines() -> None:
+def test_queued_calls_run_in_order_and_within_their_deadlines() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
         load, begun = Load(cluster, timeout=0.5), cluster.now
@@ -117,7 +117,7 @@ def test_calls_that_wait_run_in_order_and_within_their_deadlines() -> None:
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
 
 
-def test_a_shared_rate_holds_for_all_callers_together() -> None:
+def test_a_shared_rate_limit_holds_across_all_callers() -> None:
     skewed = {0: 100.0, 1: 30.0, 2: 10.0, 3: 7.0, 4: 3.0}
 
     async def scenario(cluster: Cluster) -> None:
@@ -144,7 +144,7 @@ def test_a_shared_rate_holds_for_all_callers_together() -> None:
 
 
 @pytest.mark.bench
-def test_an_overloaded_instance_with_an_adaptive_limit_keeps_its_rate() -> None:
+def test_adaptive_limit_preserves_the_throughput_of_an_overloaded_instance() -> None:
     rates: Counter[bool] = Counter()
 
     async def scenario(cluster: Cluster, *, adaptive: bool) -> None:
@@ -160,13 +160,15 @@ def test_an_overloaded_instance_with_an_adaptive_limit_keeps_its_rate() -> None:
         run_cluster(partial(scenario, adaptive=adaptive), 2, seed=1, services=services)
 
     # At 20 ms per call, a single worker can handle 50 calls per second.
-    print(f"{rates[True]} calls/s of 50, without an adaptive limit {rates[False]}")
+    print(f"{rates[True]} of 50 calls/s with an adaptive limit, {rates[False]} without")
     assert rates[True] >= 40
     assert rates[False] < 25
 
 
 @pytest.mark.parametrize("client", [True, pytest.param(False, marks=pytest.mark.system)])
-def test_a_shared_rate_holds_for_workers_that_come_go_and_are_cut_off(client: bool) -> None:
+def test_a_shared_rate_limit_holds_while_workers_join_leave_and_are_partitioned(
+    client: bool,
+) -> None:
     async def start_worker(cluster: Cluster, number: int) -> None:
         cluster.start(number, client=client, data_dir=None)
         await cluster.machines[number].opened.wait()

@@ -21,7 +21,7 @@ class Order:
     item: str = "book"
 
     def __post_init__(self) -> None:
-        assert self.id >= 0, "an order has a positive id"
+        assert self.id >= 0, "order IDs must not be negative"
 
 
 class Subscribers:
@@ -113,10 +113,10 @@ def test_new_subscription_works_once_gossip_has_spread_it() -> None:
 
     failed, invalid = [note.what for note in cluster.notes if isinstance(note.what, MessageFailed)]
     assert "the message is not of type Order" in failed.error
-    assert "an order has a positive id" in invalid.error
+    assert "order IDs must not be negative" in invalid.error
 
 
-def test_group_loses_no_message_when_one_of_its_members_ends() -> None:
+def test_group_loses_no_message_when_one_of_its_subscribers_stops() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         got = []

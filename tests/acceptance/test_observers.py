@@ -88,7 +88,7 @@ def test_an_observer_replaces_a_lost_voter_and_keeps_its_locks() -> None:
     run_cluster(scenario, 7, seed=52, settings=SETTINGS)
 
 
-def test_nodes_return_to_their_place_after_a_restart() -> None:
+def test_nodes_resume_the_right_role_after_a_restart() -> None:
     """A voter that was replaced while it was down comes back as an observer."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -111,7 +111,7 @@ def test_nodes_return_to_their_place_after_a_restart() -> None:
     run_cluster(scenario, 6, seed=53, settings=SETTINGS)
 
 
-def test_observers_leave_a_member_that_is_cut_off_from_the_leader() -> None:
+def test_observers_leave_a_member_that_is_partitioned_from_the_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(lambda: roles(cluster)["observer"] == 4, 30.0, "observers")
@@ -130,7 +130,7 @@ def test_observers_leave_a_member_that_is_cut_off_from_the_leader() -> None:
     run_cluster(scenario, 6, seed=58, settings=settings)
 
 
-def test_an_observer_saves_the_config_when_all_copies_of_the_log_are_lost() -> None:
+def test_an_observer_preserves_the_config_when_all_log_replicas_are_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(lambda: roles(cluster)["observer"] == 1, 30.0, "an observer")
@@ -172,7 +172,7 @@ def test_a_subscription_continues_when_its_node_becomes_an_observer() -> None:
     run_cluster(scenario, 5, seed=54, settings=SETTINGS)
 
 
-def test_an_observer_with_a_full_disk_goes_on_until_the_disk_has_room_for_a_log() -> None:
+def test_an_observer_with_a_full_disk_keeps_working_until_there_is_room_for_a_log() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await settled(cluster, 1)
@@ -196,7 +196,7 @@ def test_an_observer_with_a_full_disk_goes_on_until_the_disk_has_room_for_a_log(
     run_cluster(scenario, 5, seed=56, settings=SETTINGS)
 
 
-def test_an_observer_whose_disk_fails_when_its_log_begins_ends_and_says_why() -> None:
+def test_an_observer_whose_disk_fails_while_creating_its_log_stops_with_a_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await settled(cluster, 1)

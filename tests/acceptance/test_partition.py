@@ -46,7 +46,7 @@ def test_a_node_that_only_the_leader_cannot_reach_soon_works_again() -> None:
     run_cluster(scenario, 3, seed=1)
 
 
-def test_both_sides_of_a_partition_work_as_documented_and_agree_afterwards() -> None:
+def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> None:
     work = Work(*range(5))
 
     async def scenario(cluster: Cluster) -> None:

@@ -66,7 +66,7 @@ def regions_of(cluster: Cluster, nodes: Iterable[str]) -> Counter[str]:
 
 
 @pytest.mark.seeds(1)
-def test_both_regions_work_through_a_cut_between_them_and_lose_nothing(seed: int) -> None:
+def test_both_regions_keep_working_through_a_partition_and_lose_nothing(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
 

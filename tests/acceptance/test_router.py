@@ -339,7 +339,7 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
 
 
 @pytest.mark.slow
-def test_call_succeeds_although_all_instances_are_replaced_during_its_retries() -> None:
+def test_call_succeeds_when_all_instances_are_replaced_during_its_retries() -> None:
     work = Work(1, 2, 3)
 
     async def scenario(cluster: Cluster) -> None:
@@ -413,7 +413,7 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
 
 
 @pytest.mark.slow
-def test_call_fails_at_once_when_all_circuit_breakers_are_open() -> None:
+def test_call_fails_fast_when_all_circuit_breakers_are_open() -> None:
     work = Work(1, 2, 3)
     work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
 

@@ -61,7 +61,7 @@ async def versions_of(cluster: Cluster, caller: int, count: int) -> Counter[str]
     return found
 
 
-def test_a_split_applies_on_all_nodes_and_a_failing_version_is_taken_back() -> None:
+def test_a_split_applies_on_all_nodes_and_a_failing_version_is_rolled_back() -> None:
     shop = Shop({1: "1", 2: "1", 3: "2"})
 
     async def scenario(cluster: Cluster) -> None:
@@ -223,7 +223,7 @@ TABLE: tuple[tuple[Rules, dict[str, str], set[int]], ...] = (
 )
 
 
-def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
+def test_routing_rules_apply_on_all_nodes_and_can_be_rolled_back() -> None:
     """Machines 1 and 2 run version 1, and 3 and 4 run version 2. Odd machines are in region eu."""
     metadata: dict[str, str] = {}
 

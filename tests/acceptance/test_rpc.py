@@ -125,7 +125,7 @@ def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> Non
     assert lost(cluster) == []
 
 
-def test_concurrent_calls_are_batched_and_a_single_call_is_sent_at_once() -> None:
+def test_concurrent_calls_are_batched_and_a_single_call_is_sent_immediately() -> None:
     def only_the_second(number: int) -> tuple[Service, ...]:
         return mirror(number) if number == 1 else ()
 
@@ -166,7 +166,7 @@ def test_concurrent_calls_are_batched_and_a_single_call_is_sent_at_once() -> Non
 
 
 @pytest.mark.slow
-def test_body_above_the_limit_is_refused_without_losing_the_link() -> None:
+def test_oversized_body_is_rejected_without_losing_the_link() -> None:
     def only_the_third(number: int) -> tuple[Service, ...]:
         return mirror(number) if number == 2 else ()
 
@@ -328,7 +328,7 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
 
 
 @pytest.mark.slow
-def test_each_attempt_uses_another_instance_after_a_growing_random_pause() -> None:
+def test_each_attempt_uses_another_instance_after_a_jittered_backoff() -> None:
     work = Work(1, 2, 3)
     work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
     pauses: list[float] = []
@@ -549,7 +549,7 @@ def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
 
 
 @pytest.mark.slow
-def test_unknown_endpoints_and_wrong_arguments_are_refused() -> None:
+def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
     work = Work(1)
     tries: list[tuple[Any, tuple[object, ...], type[MicroosError], str]] = [
         (microos.remote("nobody.once", returns=int), (1,), NoMemberError, "unknown_service"),
@@ -656,7 +656,9 @@ def test_half_open_connection_is_detected(both: bool) -> None:
 
         bound = IDLE_BEFORE_PROBE + PROBE_WAIT + 0.1
         await cluster.wait_until(
-            lambda: found(0, one) and (found(1, other) or not both), bound, "the lost link is noted"
+            lambda: found(0, one) and (found(1, other) or not both),
+            bound,
+            "the lost link is reported",
         )
 
     run_cluster(scenario, 3, seed=21)
@@ -665,7 +667,7 @@ def test_half_open_connection_is_detected(both: bool) -> None:
 # Metadata, JSON and the built-in node service.
 
 
-def test_calls_may_be_json() -> None:
+def test_calls_can_use_json() -> None:
     service = Service("shop")
 
     @service.rpc
@@ -694,7 +696,7 @@ def test_calls_may_be_json() -> None:
     run_cluster(scenario, 2, seed=33, services=lambda number: (service,) if number == 1 else ())
 
 
-def test_every_node_answers_questions_about_itself() -> None:
+def test_every_node_serves_information_about_itself() -> None:
     service = Service("shop")
 
     @service.rpc

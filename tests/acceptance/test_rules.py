@@ -41,7 +41,7 @@ async def refused(attempt: Awaitable[Any]) -> None:
     assert caught.value.reason == "forbidden"
 
 
-def test_running_watches_and_subscriptions_end_when_a_rule_forbids_them() -> None:
+def test_running_watches_and_subscriptions_end_when_a_rule_denies_them() -> None:
     async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:
             running: list[AsyncIterator[Any]] = [
@@ -131,7 +131,7 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
     run_cluster(scenario, 1, seed=6, settings=SETTINGS, services=lambda _: [service])
 
 
-def test_a_command_acts_with_the_rights_of_its_account() -> None:
+def test_a_command_runs_with_the_permissions_of_its_account() -> None:
     async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
         secret = await orders.auth.accounts.create("ann", scopes=["carts"])
         identity = await billing.auth.verify((await billing.auth.issue("ann", secret)).access_token)
@@ -152,7 +152,7 @@ def test_a_command_acts_with_the_rights_of_its_account() -> None:
     run(scenario, 7)
 
 
-def test_a_command_does_not_get_the_rights_of_the_service_that_runs_it() -> None:
+def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it() -> None:
     def services(machine: int) -> list[Service]:
         service = Service(["orders", "billing"][machine])
 

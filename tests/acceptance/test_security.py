@@ -185,7 +185,7 @@ def test_run_with_a_secret_can_be_replayed() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_secrets_of_the_config_are_sealed_again_before_the_old_cluster_secret_is_removed() -> None:
+def test_config_secrets_are_reencrypted_before_the_old_cluster_secret_is_removed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].config.set("db", {"password": "p", "port": 1})
@@ -378,7 +378,7 @@ def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
 @pytest.mark.proc
 @pytest.mark.slow
 @pytest.mark.system
-def test_node_without_key_is_refused_and_rolling_restarts_rotate_keys(tmp_path: Path) -> None:
+def test_node_without_key_is_rejected_and_rolling_restarts_rotate_keys(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(A)
     secret.chmod(0o600)
@@ -392,7 +392,7 @@ def test_node_without_key_is_refused_and_rolling_restarts_rotate_keys(tmp_path: 
         plain = nodes.add("p", parse_address(a.address).port + 1, a.address)
         plain.start()
         eventually(
-            lambda: a.status()["counters"].get("links.plain", 0) > refused, "a has refused p"
+            lambda: a.status()["counters"].get("links.plain", 0) > refused, "a has rejected p"
         )
         assert plain.states() == {"p": "alive"}
         assert sorted(a.states()) == ["a", "b", "c"]

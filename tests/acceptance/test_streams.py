@@ -156,7 +156,7 @@ def test_streams_longer_than_their_window_arrive_in_order() -> None:
 
 
 @pytest.mark.parametrize("how", ["break", "block", "cancelled"])
-def test_handler_stops_within_a_round_trip_after_its_stream_is_left(how: str) -> None:
+def test_handler_stops_within_a_round_trip_after_its_stream_is_closed(how: str) -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
         if how == "break":
@@ -174,7 +174,7 @@ def test_handler_stops_within_a_round_trip_after_its_stream_is_left(how: str) ->
     run(scenario)
 
 
-def test_slow_reader_stops_its_producer_and_nothing_else() -> None:
+def test_slow_reader_applies_backpressure_only_to_its_producer() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
         async with node.call(feed.count, 10**9) as slow:
@@ -205,7 +205,7 @@ def test_items_arrive_while_the_producer_waits() -> None:
     run(scenario)
 
 
-def test_producer_that_raises_ends_its_stream_after_the_items_before() -> None:
+def test_producer_error_is_raised_after_the_preceding_items() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         got = []
         with pytest.raises(RemoteError, match=r"feed\.fail: .*LookupError: no more lines"):
@@ -228,7 +228,7 @@ def test_producer_that_raises_ends_its_stream_after_the_items_before() -> None:
     assert len([note for note in cluster.notes if isinstance(note.what, HandlerFailed)]) == 1
 
 
-def test_handler_that_fails_after_its_stream_was_left_is_reported() -> None:
+def test_handler_that_fails_after_its_stream_was_closed_is_reported() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         async with cluster[0].call(feed.fail, 3000) as items:
             await anext(items)
@@ -272,7 +272,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
     run(scenario)
 
 
-def test_items_of_a_wrong_type_are_refused_after_the_items_before() -> None:
+def test_item_of_the_wrong_type_is_rejected_after_the_preceding_items() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
 
@@ -351,7 +351,7 @@ def test_call_that_sends_a_stream_has_no_time_limit_by_default() -> None:
     run(scenario)
 
 
-def test_stream_that_times_out_after_its_first_items_is_no_failure_of_the_instance() -> None:
+def test_stream_timeout_after_the_first_items_does_not_count_against_the_instance() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         for _ in range(40):
             with pytest.raises(UncertainError, match="did not respond within"):
@@ -402,7 +402,7 @@ def test_shielded_handler_learns_that_its_call_was_cancelled() -> None:
     run(scenario)
 
 
-def test_wrong_metadata_of_an_answer_fails_only_its_call() -> None:
+def test_invalid_response_metadata_fails_only_its_call() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         with pytest.raises(RemoteError, match="call metadata must consist of strings"):
             await cluster[0].call(feed.annotate)

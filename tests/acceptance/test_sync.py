@@ -28,7 +28,7 @@ class Resource:
 
     def enter(self, token: int) -> None:
         self.inside += 1
-        assert self.inside == 1, "two owners at once"
+        assert self.inside == 1, "two simultaneous owners"
         assert token > self.highest, "tokens must increase"
         self.highest = token
         self.writes.append(token)

@@ -211,7 +211,7 @@ OPERATIONS: tuple[Callable[[Node, int], Awaitable[None]], ...] = (
 @pytest.mark.slow
 @pytest.mark.prop
 @pytest.mark.seeds(1)
-def test_operations_cancelled_at_random_times_leave_nothing_behind(seed: int) -> None:
+def test_operations_cancelled_at_random_times_leak_nothing(seed: int) -> None:
     """Run hundreds of concurrent operations, of which about two thirds are cancelled."""
     work = Work(0, 1, 2)
     chance = random.Random(seed)
@@ -281,7 +281,7 @@ class CancelAtStep(trio.abc.Instrument):
 
 @pytest.mark.slow
 @pytest.mark.prop
-def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
+def test_operations_cancelled_at_any_checkpoint_leak_nothing() -> None:
     """Run each operation repeatedly, cancelling it at each successive checkpoint."""
     work = Work(0, 1, 2)
 
@@ -335,7 +335,7 @@ def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
 @pytest.mark.slow
 @pytest.mark.prop
 @pytest.mark.seeds(1)
-def test_cancelled_operations_on_paused_nodes_leave_nothing_behind(seed: int) -> None:
+def test_cancelled_operations_on_paused_nodes_leak_nothing(seed: int) -> None:
     work = Work(1, 2)
     chance = random.Random(seed)
 

@@ -135,7 +135,7 @@ async def test_a_document_for_a_service_or_node_changes_the_general_one(app: App
     assert config.get("orders") == {"a": 3, "b": 2, "c": 1}
 
 
-async def test_a_change_cannot_damage_a_secret_or_store_it_in_clear(app: App) -> None:
+async def test_a_change_cannot_damage_a_secret_or_store_it_in_plaintext(app: App) -> None:
     config = (await app.open()).config
     await config.set("db", {"user": "ann"})
     await config.set("db.password", {"text": "hunter2"}, secret=True)

@@ -17,7 +17,7 @@ class Order(BaseModel):
     id: int
 
 
-async def test_every_subscriber_and_one_member_of_each_group_get_a_message(app: App) -> None:
+async def test_every_subscriber_and_one_subscriber_per_group_get_a_message(app: App) -> None:
     watcher = Service("watcher")
     received: list[tuple[str, int]] = []
     shared: list[tuple[int, str]] = []
@@ -59,7 +59,7 @@ async def test_a_subscription_receives_messages_during_its_block(app: App) -> No
     assert (message.topic, message.value) == ("order.paid", Order(id=7))
 
 
-async def test_a_misused_subscription_fails_and_spoils_no_other(app: App) -> None:
+async def test_a_misused_subscription_fails_without_affecting_others(app: App) -> None:
     node = await app.open()
 
     with pytest.raises(ValueError, match=r"expected 1 to 64 topic patterns, .* got 65"):

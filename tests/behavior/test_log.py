@@ -13,7 +13,7 @@ from tests.behavior.app import PATIENCE, App
 
 
 @pytest.mark.usefixtures("configured_logging")
-async def test_a_line_of_a_handler_is_found_by_text_and_by_trace(app: App) -> None:
+async def test_a_handler_log_line_is_found_by_text_and_by_trace(app: App) -> None:
     shop, id = Service("shop"), uuid4().hex
 
     @shop.rpc

@@ -40,7 +40,7 @@ async def test_calls_handlers_changes_and_the_store_are_measured(app: App) -> No
     assert counts["commit"] >= 1
 
 
-async def test_a_counter_of_the_application_is_summed_and_exported(app: App) -> None:
+async def test_an_application_counter_is_summed_and_exported(app: App) -> None:
     shop, name = Service("shop"), f"orders_{uuid4().hex}"
     orders = Counter(name, "Orders placed.", ["shop"])
 

@@ -57,7 +57,7 @@ async def test_all_nodes_return_the_same_tree(app: App) -> None:
     }
 
 
-async def test_a_span_of_the_application_contains_its_calls_and_its_failure(app: App) -> None:
+async def test_an_application_span_contains_its_calls_and_its_failure(app: App) -> None:
     shop = Service("shop")
 
     @shop.rpc

@@ -78,7 +78,7 @@ for name in names:
 """
 
 
-def test_each_example_prints_the_expected_lines_and_ends() -> None:
+def test_each_example_prints_the_expected_lines_and_exits() -> None:
     """Run several examples per process, because most take less time than importing microos."""
     plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
     running = [
@@ -105,7 +105,7 @@ def test_each_example_prints_the_expected_lines_and_ends() -> None:
 
 
 @pytest.mark.parametrize("name", ["trio_service.py", "shop.py"])
-def test_service_ends_with_status_0_on_sigterm(name: str) -> None:
+def test_service_exits_with_status_0_on_sigterm(name: str) -> None:
     with begin(name) as process:
         assert process.stdout is not None
         assert "orders" in process.stdout.readline()
@@ -158,7 +158,7 @@ def test_a_user_logs_in_to_a_web_application() -> None:
                 return browser.get(f"http://localhost:{port}", timeout=TIMEOUT)
             return None
 
-        form = eventually(page, "the application answers")
+        form = eventually(page, "the application responds")
         assert form is not None
         value = re.search(r'name="form" value="([^"]+)"', form.text)
         assert value is not None, form.text
@@ -168,7 +168,7 @@ def test_a_user_logs_in_to_a_web_application() -> None:
     assert answer.json() == "ann took a book"
 
 
-def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) -> None:
+def test_an_uninvolved_node_shows_why_an_order_failed(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes, ExitStack() as shops:
         nodes.form(1)
         node = nodes.all[0]
@@ -219,7 +219,7 @@ def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) 
         ]
 
         known = len(failed())
-        with pytest.raises(RemoteError, match="the bank does not answer"):
+        with pytest.raises(RemoteError, match="the bank is not responding"):
             call("orders.place", {**order, "id": "o-8", "card": "broken"})
         assert len(failed()) == known + 1
         trace = node.ask("trace", id=failed()[0])

@@ -55,7 +55,7 @@ def microos(
     return ask
 
 
-def test_each_verb_needs_its_scope(node: Process) -> None:
+def test_each_admin_operation_requires_its_scope(node: Process) -> None:
     def is_refused(verb: str, token: str) -> bool:
         with ControlClient(node.address, cluster=CLUSTER, timeout=5.0, token=token) as client:
             with pytest.raises(RejectedError) as caught:

@@ -72,6 +72,6 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_revoked(tmp_pa
         assert a.ask("audit", since=0.0, limit=1)[0]["action"] == "revoke machine"
         b.kill()
         b.start()
-        eventually(lambda: "revoked" in b.status()["reason"], "b knows that it is revoked")
-        assert persistently(a.states, "a answers")["b"] == "left"
+        eventually(lambda: "revoked" in b.status()["reason"], "b has learned of its revocation")
+        assert persistently(a.states, "a responds")["b"] == "left"
         persistently(lambda: a.set("limits", 3), "a changes the config")

@@ -46,4 +46,4 @@ def test_tokens_are_issued_and_revoked_after_the_leader_was_killed(tmp_path: Pat
                     return True
                 return False
 
-            eventually(is_refused, "the revoked token is refused")
+            eventually(is_refused, "the revoked token is rejected")

@@ -40,7 +40,7 @@ LABEL = label_hash(CLUSTER)
 # Startup errors.
 
 
-def test_all_wrong_settings_are_reported_together(tmp_path: Path) -> None:
+def test_all_invalid_settings_are_reported_together(tmp_path: Path) -> None:
     settings = tmp_path / "wrong.toml"
     settings.write_text(
         "[raft]\nheartbeat_interval = 0.2\nvoters = 4\n[gossip]\nporbe_interval=1\n"
@@ -57,7 +57,7 @@ def test_all_wrong_settings_are_reported_together(tmp_path: Path) -> None:
     assert "Traceback" not in ended.stderr
 
 
-def test_node_without_secret_refuses_to_bind_outside_loopback() -> None:
+def test_node_without_secret_does_not_bind_outside_loopback() -> None:
     ended = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
 
     assert ended.returncode == 2
@@ -88,7 +88,7 @@ def test_data_directory_in_use_is_reported_in_one_line(single_node: Process) -> 
     assert len(ended.stderr.strip().splitlines()) == 1
 
 
-def test_data_directory_of_another_cluster_is_refused(nodes: Processes) -> None:
+def test_data_directory_of_another_cluster_is_rejected(nodes: Processes) -> None:
     node = nodes.form(1)[0]
     node.terminate()
 
@@ -217,7 +217,7 @@ def test_malformed_frame_closes_only_its_connection(single_node: Process, frame:
     assert single_node.status()["ready"]
 
 
-def test_malformed_control_frame_gets_an_error_answer(single_node: Process) -> None:
+def test_malformed_control_frame_gets_an_error_response(single_node: Process) -> None:
     control = wire.pack_preface(LABEL, wire.FLAG_CONTROL)
 
     answer = answer_to(single_node, control, wire.pack_frame(Channel.CONTROL, b"\xc1"))
@@ -287,14 +287,14 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", mounted], check=True)
 
 
-def test_node_with_a_full_disk_refuses_writes_and_serves_reads(small_disk: Path) -> None:
+def test_node_with_a_full_disk_rejects_writes_and_serves_reads(small_disk: Path) -> None:
     with Processes(small_disk) as nodes:
         node = nodes.form(1)[0]
         node.set("small", "kept")
         ballast = small_disk / "ballast"
         fill(ballast)
 
-        refused = eventually(lambda: refusal(node), "a write is refused")
+        refused = eventually(lambda: refusal(node), "a write is rejected")
         kept = node.read("small")["value"]
         ballast.unlink()
 

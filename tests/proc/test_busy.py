@@ -41,7 +41,7 @@ def measure(body: bytes) -> int:
 
 
 @pytest.mark.parametrize("how", ["gil", "sigstop"])
-def test_calls_in_flight_outlive_the_verdict_and_unanswered_probes(
+def test_calls_in_flight_survive_a_dead_verdict_and_missed_probes(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "SILENCE", 0.2)

@@ -67,7 +67,7 @@ def test_all_nodes_find_the_service_of_each_node(cluster: Processes) -> None:
     wanted = {f"from-{node.name}" for node in cluster.all}
 
     for node in cluster.all:
-        eventually(partial(knows, node, wanted), f"{node} knows {wanted}")
+        eventually(partial(knows, node, wanted), f"{node} has discovered {wanted}")
 
 
 def knows(node: Process, services: set[str]) -> bool:
@@ -81,7 +81,9 @@ def test_all_nodes_find_a_service_announced_later(cluster: Processes) -> None:
     late.start("--service", "late=2.0")
 
     for node in cluster.all:
-        found = eventually(partial(node.ask, "instances", service="late"), f"{node} knows late")
+        found = eventually(
+            partial(node.ask, "instances", service="late"), f"{node} has discovered late"
+        )
         assert [(i["name"], i["version"]) for i in found] == [("e", "2.0")]
 
 
@@ -208,7 +210,7 @@ def test_config_writes_take_effect_once_when_the_leader_is_killed(cluster: Proce
         assert (state["value"], state["version"]) == (wanted, before + wanted)
 
 
-def test_three_of_five_nodes_accept_writes_and_two_refuse_them(cluster: Processes) -> None:
+def test_three_of_five_nodes_accept_writes_and_two_reject_them(cluster: Processes) -> None:
     first, second, third, *survivors = [cluster.leader(), *cluster.followers()]
 
     first.kill()
@@ -270,7 +272,7 @@ def test_cluster_recovers_after_all_seeds_restart(cluster: Processes) -> None:
     assert [node.pid for node in others if node.is_running] == pids
 
 
-def test_terminated_leader_leaves_in_order(cluster: Processes) -> None:
+def test_terminated_leader_leaves_gracefully(cluster: Processes) -> None:
     leader, witness, *_ = [cluster.leader(), *cluster.followers()]
     witness.set("kept", 1)
 
@@ -282,7 +284,7 @@ def test_terminated_leader_leaves_in_order(cluster: Processes) -> None:
     assert persistently(partial(witness.read, "kept"), "a read succeeds")["value"] == 1
 
 
-def test_killed_node_is_seen_dead(cluster: Processes) -> None:
+def test_killed_node_is_declared_dead(cluster: Processes) -> None:
     victim, *others = cluster.followers()
 
     victim.kill()
@@ -357,7 +359,7 @@ def test_lock_is_released_when_its_client_disconnects(cluster: Processes) -> Non
         assert second > first
 
 
-def test_leave_command_ends_the_node_and_removes_its_vote(cluster: Processes) -> None:
+def test_leave_command_stops_the_node_and_removes_its_vote(cluster: Processes) -> None:
     """Keep this test last, because the cluster takes 10 s to get back to five voters."""
     leaver, witness, *_ = cluster.followers()
 

@@ -31,7 +31,7 @@ PACKAGES = (
 STEPS = (
     "the cluster forms",
     "the first node serves the console",
-    "all nodes find the services of the shop",
+    "all nodes discover the shop's services",
     "the store is fully replicated",
     *PACKAGES,
     "a node is killed, calls and writes continue",
@@ -39,9 +39,9 @@ STEPS = (
     "a node joins and the killed one restarts",
     "the leader is killed, calls and writes continue",
     "the killed leader restarts",
-    "no call has failed",
-    "no acknowledged write is lost",
-    "no order is lost, no item is sold twice",
+    "no call failed",
+    "no acknowledged write was lost",
+    "no order was lost, no item was sold twice",
 )
 
 
@@ -76,7 +76,7 @@ def nodes_of(folder: Path) -> list[int]:
     return sorted(found)
 
 
-def test_demo_passes_all_steps_runs_on_and_cleans_up(tmp_path: Path) -> None:
+def test_demo_passes_all_steps_keeps_running_and_cleans_up(tmp_path: Path) -> None:
     with begin(tmp_path, "--json", "--keep") as process:
         assert process.stdout is not None
         rows: list[dict[str, Any]] = []

@@ -92,7 +92,7 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
         assert (found[0], word in found[2]) == (code, True), found
 
 
-def test_retention_is_shown_and_changed_in_parts(event: Run) -> None:
+def test_retention_is_shown_and_partially_updated(event: Run) -> None:
     assert event("retention")[1] == ["events are retained for 24h, up to 1GiB"]
     kept = ["events are retained for 48h, up to 2GB", "sensor.read has a quota of 10B"]
     assert event("retention --yes --max-age 48h --quota sensor.read=10")[0] == 0

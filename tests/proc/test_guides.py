@@ -196,7 +196,7 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     observer.kv.bucket("shelves", int, durable=True).delete("book")
 
     server = folder.serve(f"{command} {options}")
-    first = eventually(lambda: folder.run(request), f"{command} answers: {folder.log}")
+    first = eventually(lambda: folder.run(request), f"{command} responds: {folder.log}")
     second = folder.run(request)
 
     assert [json.loads(answer)["left"] for answer in (first, second)] == [99, 98], folder.log
@@ -213,12 +213,12 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     assert "Traceback" not in folder.log
 
 
-def test_the_first_program_of_the_readme_answers(folder: Folder) -> None:
+def test_the_first_readme_example_responds(folder: Folder) -> None:
     folder.write(blocks("../../README.md", "python"))
     server = folder.serve(commands("../../README.md", "uvicorn")[0])
     request, *patches = commands("../../README.md", "curl")
 
-    answer = eventually(lambda: folder.run(request), f"the server answers: {folder.log}")
+    answer = eventually(lambda: folder.run(request), f"the server responds: {folder.log}")
 
     assert answer == '{"left":99}' == request.partition("# ")[2]
     assert [folder.run(patch) for patch in patches] == [p.partition("# ")[2] for p in patches]
@@ -252,12 +252,12 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
     eventually(lambda: clients(observer).items() >= left.items(), f"the node left: {folder.log}")
 
 
-def test_the_trio_program_runs_until_sigterm(folder: Folder) -> None:
+def test_the_trio_application_runs_until_sigterm(folder: Folder) -> None:
     folder.write(blocks("trio.md", "python"))
 
     process = folder.start("python shop.py")
 
-    eventually(lambda: "left: 99" in folder.log, f"the program has called itself: {folder.log}")
+    eventually(lambda: "left: 99" in folder.log, f"the application has called itself: {folder.log}")
     process.send_signal(signal.SIGTERM)
     assert process.wait(TIMEOUT) == 0, folder.log
 
@@ -291,7 +291,8 @@ def test_three_machines_form_a_secured_cluster(folder: Folder) -> None:
     folder.start("bash machines.sh")
 
     eventually(
-        lambda: folder.run("bash questions.sh").count("alive") == 3, f"all answer: {folder.log}"
+        lambda: folder.run("bash questions.sh").count("alive") == 3,
+        f"all nodes respond: {folder.log}",
     )
 
 
@@ -337,7 +338,7 @@ def operation_page() -> str:
     return "\n".join([SHOP, "```sh", *chosen, "```", ""])
 
 
-def test_the_code_of_the_documents_prints_what_they_say(tmp_path: Path) -> None:
+def test_documented_code_prints_the_documented_output(tmp_path: Path) -> None:
     (tmp_path / "operations.md").write_text(operation_page())
     guides = (DOCS / "README.md", *sorted((DOCS / "packages").glob("*.md")))
     pages = ["operations.md", *(str(page) for page in guides)]

@@ -111,7 +111,7 @@ def test_nodes_are_restarted_suspended_and_replaced(tmp_path: Path) -> None:
         assert sorted(a.status()["voters"]) == ["a", "b", "c"]
 
 
-def test_a_node_of_another_cluster_joins_after_its_data_are_removed(nodes: Processes) -> None:
+def test_a_node_of_another_cluster_joins_after_its_data_is_removed(nodes: Processes) -> None:
     port = free_port()
     (a,) = nodes.form(1)
     apart = nodes.add("d", port, f"127.0.0.1:{port}")
@@ -127,7 +127,7 @@ def test_a_node_of_another_cluster_joins_after_its_data_are_removed(nodes: Proce
     eventually(lambda: a.states().get("d") == "alive" and d.status()["ready"], "d has joined")
 
 
-def test_a_cluster_continues_without_its_majority(nodes: Processes) -> None:
+def test_a_cluster_recovers_from_losing_its_majority(nodes: Processes) -> None:
     a, b, c = nodes.form(3)
     eventually(lambda: len(a.ring()["members"]) == 3, "all nodes own keys")
     a.set("orders", 1)  # Once this commits, a's log also contains the ring.
@@ -147,7 +147,7 @@ def test_a_cluster_continues_without_its_majority(nodes: Processes) -> None:
     eventually(lambda: b.read("orders")["value"] == 2, "a new node has joined")
 
 
-def test_a_new_cluster_gets_the_data_of_a_lost_one(nodes: Processes, tmp_path: Path) -> None:
+def test_a_lost_cluster_is_restored_into_a_new_one(nodes: Processes, tmp_path: Path) -> None:
     (a,) = nodes.form(1)
     a.set("orders", 1)
     backup, restore = commands("Back up and restore")
@@ -168,7 +168,7 @@ def test_a_new_cluster_gets_the_data_of_a_lost_one(nodes: Processes, tmp_path: P
     follow("Free a full disk", a)
 
 
-def test_the_secret_is_changed_in_three_steps(nodes: Processes, tmp_path: Path) -> None:
+def test_the_secret_is_rotated_in_three_steps(nodes: Processes, tmp_path: Path) -> None:
     (a,) = nodes.make(1)
     prepare, *steps = commands("Change the secret")
     shell("(umask 077; microos keygen > secret)", a)

@@ -64,7 +64,7 @@ class Worker(Process):
         self._process.stdin.write(json.dumps([verb, *arguments]).encode() + b"\n")
         self._process.stdin.flush()
         line = self._process.stdout.readline()
-        assert line, f"{self} ended without an answer to {verb}"
+        assert line, f"{self} exited without responding to {verb}"
         answer = json.loads(line)
         if "error" in answer:
             raise getattr(errors, answer["error"])(answer["message"], reason=answer["reason"])
@@ -115,14 +115,14 @@ def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> N
     for name, port, join in zip("abc", ports, before, strict=False):
         workers.add(name, port, join, *(("--service", "work") if name == "c" else ()))
         workers.all[-1].start()
-        persistently(workers.all[-1].status, f"{name} answers")
+        persistently(workers.all[-1].status, f"{name} responds")
     workers.know("c")
     a, _, c = workers.workers
 
     assert c.do("listen", "order.*")
     for number in range(3):
         assert a.do("publish", "order.placed", number)
-    eventually(lambda: c.do("heard") == [0, 1, 2], "all events have arrived once")
+    eventually(lambda: c.do("received") == [0, 1, 2], "all events have arrived once")
 
     for size in (0, 1, *range(limits.RPC_CHUNK - 8, limits.RPC_CHUNK + 4), limits.MIB):
         assert a.do("body", size)
@@ -147,7 +147,7 @@ def test_cancelled_call_cancels_its_handler(workers: Workers) -> None:
 
     assert a.do("cancel")
 
-    eventually(lambda: b.do("running") == 0, "the handler has ended")
+    eventually(lambda: b.do("running") == 0, "the handler has stopped")
 
 
 def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(
@@ -204,7 +204,7 @@ def test_key_rotation_fails_no_call(tmp_path: Path, workers: Workers) -> None:
     refused = a.status()["counters"].get("links.plain", 0)
     plain = workers.add("p", free_port(), a.address)
     plain.start()
-    eventually(lambda: a.status()["counters"].get("links.plain", 0) > refused, "a has refused p")
+    eventually(lambda: a.status()["counters"].get("links.plain", 0) > refused, "a has rejected p")
 
     for worker in workers.workers[:3]:
         made, failed = worker.do("end")

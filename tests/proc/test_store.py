@@ -57,7 +57,7 @@ class StoreNode:
         watchdog.start()
         line = self._process.stdout.readline()
         watchdog.cancel()
-        assert line, f"{self.name} has ended"
+        assert line, f"{self.name} has exited"
         return json.loads(line)
 
     def kill(self) -> None:
@@ -118,7 +118,7 @@ def formed(store: Store, *names: str) -> list[StoreNode]:
     return nodes
 
 
-def test_all_nodes_read_the_writes_and_deletes_of_each_other(store: Store) -> None:
+def test_all_nodes_see_each_others_writes_and_deletes(store: Store) -> None:
     nodes = formed(store, "a", "b", "c", "d")
     nodes.append(store.start("e", "client"))
     nodes[4].wait_ready()
@@ -151,11 +151,11 @@ def test_no_key_is_lost_or_unreadable_while_nodes_join_leave_and_crash(store: St
 
     b.kill()
     for node in (a, c, d, joiner):
-        assert eventually(partial(read, node, keys), f"{node.name} answers") == expected
+        assert eventually(partial(read, node, keys), f"{node.name} responds") == expected
 
     d.leave()
     for node in (a, c, joiner):
-        assert eventually(partial(read, node, keys), f"{node.name} answers") == expected
+        assert eventually(partial(read, node, keys), f"{node.name} responds") == expected
 
 
 def read(node: StoreNode, keys: list[str]) -> list[object] | None:

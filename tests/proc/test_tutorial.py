@@ -67,7 +67,7 @@ class Shell:
         target = "log" if "&" in line else output.name
         self._write(f"{{ {line}\n}} >> {target}; echo $? >&3")
         is_done, _, _ = select.select([self._process.stdout], [], [], LONGEST)
-        assert is_done, f"{line}: no end after {LONGEST:g} s"
+        assert is_done, f"{line}: still running after {LONGEST:g} s"
         return int(self._process.stdout.readline()), output.read_text()
 
     def repeat(self, line: str, expected: str) -> None:

@@ -60,7 +60,7 @@ def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
         assert old.read("orders")["value"] == 2
 
         # The store is in memory, and the old node held the only replicas.
-        eventually(lambda: has_all_copies(new), "both nodes have copies of all keys")
+        eventually(lambda: has_all_copies(new), "both nodes hold replicas of all keys")
         assert old.terminate() == 0
         old._environment = new._environment
         old.start()

@@ -118,7 +118,7 @@ def data(ended: Ended) -> Any:
     return json.loads(ended.stdout)
 
 
-def test_call_prints_the_result_or_the_refusal(microos: Run) -> None:
+def test_call_prints_the_result_or_the_rejection(microos: Run) -> None:
     assert data(microos("call", "stock.fill", '"book"', "5", "250", "--idempotent")) <= 5
     order = {"id": "o-1", "item": "book", "count": 2, "card": "4711"}
 
@@ -183,7 +183,7 @@ def test_route_splits_calls_and_explains_the_router(microos: Run) -> None:
     assert (wrong.returncode, "1.9=10%" in wrong.stderr) == (2, True)
 
 
-def test_ring_gone_refuses_a_node_that_is_alive(microos: Run) -> None:
+def test_ring_force_remove_rejects_a_live_node(microos: Run) -> None:
     alive = microos("ring", "force-remove", "shop", "--yes")
     unsure = microos("ring", "force-remove", "shop")
 
@@ -191,7 +191,7 @@ def test_ring_gone_refuses_a_node_that_is_alive(microos: Run) -> None:
     assert (unsure.returncode, "--yes" in unsure.stderr) == (2, True)
 
 
-def test_ring_replaces_nodes_declared_gone(nodes: Processes) -> None:
+def test_ring_replaces_force_removed_nodes(nodes: Processes) -> None:
     a, *rest = nodes.form(5)
     eventually(lambda: len(a.ring()["members"]) == 5, "all nodes are in the ring")
     eventually(lambda: not a.ring()["joint"], "the ring is settled")
@@ -328,7 +328,7 @@ def commands_in(group: click.Group, *before: str) -> Iterator[str]:
             yield " ".join([*before, name])
 
 
-def test_a_node_takes_part_as_its_settings_say(
+def test_a_node_participates_according_to_its_settings(
     single_node: Process, addresses: dict[str, str]
 ) -> None:
     status, ring = single_node.status(), single_node.ring()
@@ -370,9 +370,7 @@ def test_every_command_works_on_any_node_and_prints_json(any_node: Run, tmp_path
     assert {*commands_in(cli)} == tested | WITH_OWN_TESTS
 
 
-def test_endless_commands_print_what_happens_until_ctrl_c(
-    microos: Run, single_node: Process
-) -> None:
+def test_streaming_commands_print_updates_until_ctrl_c(microos: Run, single_node: Process) -> None:
     microos("event", "publish", "order.packed", "7")
     microos("kv", "put", "carts", "eve", "8")
     done = threading.Event()
@@ -397,7 +395,9 @@ def test_endless_commands_print_what_happens_until_ctrl_c(
     assert watched.stdout == "8\n"
 
 
-def test_shells_complete_names_of_the_cluster(shop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shell_completion_offers_names_from_the_cluster(
+    shop: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Call the completion functions directly, and once through bash itself."""
     own: dict[str, Any] = {"MICROOS_CLUSTER": CLUSTER, "MICROOS_NODE": shop}
     for name, value in own.items():

@@ -440,7 +440,7 @@ def test_recycled_workers_lose_nothing(machine: Machine, settings: dict[str, str
 
 
 @pytest.mark.system
-def test_a_reload_keeps_in_memory_data_although_the_new_worker_imports_slowly(
+def test_a_reload_keeps_in_memory_data_even_if_the_new_worker_imports_slowly(
     machine: Machine,
 ) -> None:
     server = machine.serve(WSGI, "gunicorn --timeout 120")

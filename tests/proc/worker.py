@@ -77,7 +77,7 @@ class Worker:
         self._idle = trio.Event()
         self._made = 0
         self._errors: list[str] = []
-        self._heard: list[Any] = []
+        self._received: list[Any] = []
 
     async def ready(self) -> bool:
         await self._node.wait_ready(30.0)
@@ -122,11 +122,11 @@ class Worker:
         async with reader as events:
             task_status.started()
             async for event in events:
-                self._heard.append(event.value)
+                self._received.append(event.value)
 
-    async def heard(self) -> list[Any]:
+    async def received(self) -> list[Any]:
         """Return the values of the collected events."""
-        return self._heard
+        return self._received
 
     async def publish(self, topic: str, value: Any) -> str:
         """Publish a durable event."""

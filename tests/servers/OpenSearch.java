@@ -4,10 +4,10 @@ import org.opensearch.env.Environment;
 import org.opensearch.node.Node;
 import org.opensearch.transport.Netty4Plugin;
 
-/** Runs one node of OpenSearch with the settings NAME=VALUE of the command line. */
+/** Runs a single OpenSearch node, with settings given as NAME=VALUE arguments. */
 class OpenSearch extends Node {
     OpenSearch(Settings settings) {
-        // The published launcher expects plugins in folders, and refuses to run as root.
+        // The stock launcher expects plugin directories and won't run as root.
         super(new Environment(settings, null), List.of(Netty4Plugin.class), true);
     }
 

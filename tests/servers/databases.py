@@ -58,12 +58,12 @@ class Server:
         """Start the server, and wait until clients can connect."""
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        eventually(self._answers, f"{self.url} answers", timeout=TIMEOUT)
+        eventually(self._answers, f"{self.url} accepts connections", timeout=TIMEOUT)
 
     def _answers(self) -> bool:
         if self.process.poll() is not None:
             log = self._log.read_text(errors="replace")
-            raise AssertionError(f"{self.url} has ended: {log[-4000:]}")
+            raise AssertionError(f"{self.url} has exited: {log[-4000:]}")
         try:
             self._check()
         except Exception:  # Each driver has its own errors.

@@ -11,14 +11,14 @@ from cassandra.cluster import Cluster
 from opensearchpy import OpenSearch
 
 
-def test_postgresql_answers(postgresql: str) -> None:
+def test_postgresql_stores_a_row(postgresql: str) -> None:
     with psycopg.connect(postgresql) as connection:
         connection.execute("CREATE TABLE parts (id text PRIMARY KEY, size int)")
         connection.execute("INSERT INTO parts VALUES (%s, %s)", ("Mutter ½″", 8))
         assert connection.execute("SELECT * FROM parts").fetchall() == [("Mutter ½″", 8)]
 
 
-def test_mariadb_answers(mariadb: str) -> None:
+def test_mariadb_stores_a_row(mariadb: str) -> None:
     url = urlsplit(mariadb)
     with (
         pymysql.connect(
@@ -36,7 +36,7 @@ def test_mariadb_answers(mariadb: str) -> None:
         assert cursor.fetchall() == (("Mutter ½″", 8),)
 
 
-def test_cassandra_answers(cassandra: str) -> None:
+def test_cassandra_stores_a_row(cassandra: str) -> None:
     url = urlsplit(cassandra)
     login = PlainTextAuthProvider(url.username, url.password)
     with Cluster([url.hostname], port=url.port, auth_provider=login) as cluster:
@@ -48,7 +48,7 @@ def test_cassandra_answers(cassandra: str) -> None:
         assert list(session.execute("SELECT * FROM parts")) == [("Mutter ½″", 8)]
 
 
-def test_opensearch_answers(opensearch: str) -> None:
+def test_opensearch_stores_a_document(opensearch: str) -> None:
     with OpenSearch(opensearch.replace("opensearch://", "http://")) as client:
         client.index(index="parts", body={"size": 8}, id="Mutter ½″", refresh=True)
         found = client.search(index="parts", body={"query": {"term": {"size": 8}}})
