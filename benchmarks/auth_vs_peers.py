@@ -89,11 +89,11 @@ m = g(r.sub, p.sub) && keyMatch(r.src, p.src) && keyMatch(r.obj, p.obj)
 
 def decisions() -> list[str]:
     """Measure policy decisions and return the table rows."""
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     scopes = [f"scope{n}" for n in range(20)]
-    accounts = {f"user{n}": frozenset(chance.sample(scopes, 4)) for n in range(50)}
+    accounts = {f"user{n}": frozenset(rng.sample(scopes, 4)) for n in range(50)}
     endpoints = [f"service{n // 10}.endpoint{n % 10}" for n in range(950)]
-    rules = [Rule(endpoint, True, chance.choice(scopes)) for endpoint in endpoints]
+    rules = [Rule(endpoint, True, rng.choice(scopes)) for endpoint in endpoints]
     rules += [Rule(f"service{n}.*", n % 5 > 0, "scope0", f"source{n % 10}") for n in range(50)]
     policy = CompiledPolicy(rules)
 
@@ -110,8 +110,8 @@ def decisions() -> list[str]:
 
     weights = [1 / (n + 1) for n in range(len(endpoints))]
     requests = [
-        (chance.choice([*accounts]), f"source{chance.randrange(10)}", endpoint)
-        for endpoint in chance.choices(endpoints, weights, k=5000)
+        (rng.choice([*accounts]), f"source{rng.randrange(10)}", endpoint)
+        for endpoint in rng.choices(endpoints, weights, k=5000)
     ]
     for name, source, endpoint in requests[:50]:
         found = policy.decide(endpoint, source, accounts[name]).allowed
@@ -212,12 +212,12 @@ async def calls() -> str:
         identity = await caller.auth.verify(token.access_token)
         for number in range(2 * CALL_ROUNDS + 2):
             has_token = number % 2 == 1
-            began = time.process_time()
+            started = time.process_time()
             async with trio.open_nursery() as nursery:
                 for _ in range(IN_FLIGHT):
                     nursery.start_soon(call, caller, identity if has_token else None)
             if number >= 2:
-                times[has_token].append((time.process_time() - began) / CALLS * 1e6)
+                times[has_token].append((time.process_time() - started) / CALLS * 1e6)
     return row("rpc.token.64", times[True], times[False], 1.05)
 
 

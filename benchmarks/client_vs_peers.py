@@ -36,10 +36,10 @@ from typing import Any
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
 import uvloop
-from _sides import (
+from _harness import (
     SEED,
     Claim,
-    Figures,
+    Comparison,
     Work,
     free_ports,
     machine,
@@ -247,15 +247,15 @@ async def nats_client(port: str) -> None:
 
 # The main process.
 
-Program = Callable[[str], Coroutine[Any, Any, None] | None]
+EntryPoint = Callable[[str], Coroutine[Any, Any, None] | None]
 
-SERVERS: dict[str, tuple[Program, str]] = {
+SERVERS: dict[str, tuple[EntryPoint, str]] = {
     "our-server": (our_server, "seeds"),
     "grpc-server": (grpc_server, "grpc"),
     "aiohttp-server": (aiohttp_server, "http"),
     "nats-responder": (nats_responder, "nats"),
 }
-CLIENTS: dict[str, tuple[Program, str]] = {
+CLIENTS: dict[str, tuple[EntryPoint, str]] = {
     "ours": (our_client, "seeds"),
     "ours-threads": (our_blocking_client, "seeds"),
     "redis-py": (redis_client, "redis"),
@@ -268,7 +268,7 @@ CLIENTS: dict[str, tuple[Program, str]] = {
 """Maps each process name to its entry point and the address that it receives as its argument."""
 
 
-def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     # The logs are left behind if the run fails.
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     redis, nats, grpc, http, *nodes = map(str, free_ports(7))
@@ -296,7 +296,7 @@ def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[
         sides = {}
         for side in (name for claim in CLAIMS for name in (claim.ours, claim.peer)):
             client, operation = side.split(":")
-            sides[side] = clients[client].doing(operation)
+            sides[side] = clients[client].for_operation(operation)
         results = measure(CLAIMS, sides, rounds, seconds, report)
     shutil.rmtree(folder)
     return results
@@ -334,7 +334,7 @@ def main() -> int:
         print(f"a peer is not installed ({error}); run `make chart`", file=sys.stderr)
         return 1
     description = "Compare a microos client with Redis, gRPC, HTTP and NATS."
-    return run(description, "client_vs_peers.txt", about, figures, seconds=1.0)
+    return run(description, "client_vs_peers.txt", about, benchmark, seconds=1.0)
 
 
 if __name__ == "__main__":

@@ -37,10 +37,10 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from _sides import (
+from _harness import (
     SEED,
     Claim,
-    Figures,
+    Comparison,
     Round,
     free_ports,
     machine,
@@ -63,7 +63,7 @@ CLAIMS = (
     Claim("lock.handover.16", "ours-lock", "etcd-lock", 16),
 )
 
-START = 60.0
+STARTUP_TIMEOUT = 60.0
 """Seconds to wait for a leader after startup."""
 
 
@@ -71,7 +71,7 @@ def value() -> str:
     return random.Random(SEED).randbytes(VALUE_SIZE // 2).hex()
 
 
-class Part:
+class Workload:
     """A side that runs one workload against one of the systems."""
 
     def __init__(self, name: str, run: Callable[[int, float], Round]) -> None:
@@ -96,7 +96,7 @@ async def member(settings: Settings) -> None:
 
     text = value()
     async with microos.open(settings=settings) as node:
-        await node.wait_ready(START)
+        await node.wait_ready(STARTUP_TIMEOUT)
 
         async def put(number: int) -> object:
             return await node.config.set(f"k{number % KEYS}", text)
@@ -127,7 +127,7 @@ async def member(settings: Settings) -> None:
             print(msgspec.json.encode(done).decode(), flush=True)
 
 
-class Ours:
+class MicroosCluster:
     """Three members. The load is generated in the current leader's process."""
 
     def __init__(self, folder: Path, ports: list[int], stack: ExitStack) -> None:
@@ -153,12 +153,12 @@ class Ours:
         return msgspec.json.decode(reply, type=Round)
 
     def _leader(self) -> subprocess.Popen[bytes]:
-        until = time.monotonic() + START
+        until = time.monotonic() + STARTUP_TIMEOUT
         while time.monotonic() < until:
             for process in self._members:
                 if json.loads(self._request(process, "leader")):
                     return process
-        raise TimeoutError(f"microos elected no leader within {START:g} s")
+        raise TimeoutError(f"microos elected no leader within {STARTUP_TIMEOUT:g} s")
 
     @staticmethod
     def _request(process: subprocess.Popen[bytes], order: str) -> bytes:
@@ -215,7 +215,7 @@ def fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
             position += size
 
 
-class Etcd:
+class EtcdCluster:
     """Three etcd processes and a client of their leader."""
 
     def __init__(self, folder: Path, ports: list[int], stack: ExitStack) -> None:
@@ -270,38 +270,41 @@ class Etcd:
 
     async def _leader(self) -> int:
         """Return the client port of the member that reports itself as the leader."""
-        until = time.monotonic() + START
+        until = time.monotonic() + STARTUP_TIMEOUT
         while time.monotonic() < until:
             for port in self._clients:
                 async with self._grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
                     status = channel.unary_unary("/etcdserverpb.Maintenance/Status")
                     try:
-                        answer = dict(fields(await status(b"", timeout=1.0)))
+                        response = dict(fields(await status(b"", timeout=1.0)))
                     except self._grpc.aio.AioRpcError:
                         continue
-                header = answer.get(1, b"")
+                header = response.get(1, b"")
                 assert isinstance(header, bytes)
-                if answer.get(4) and answer.get(4) == dict(fields(header)).get(2):
+                if response.get(4) and response.get(4) == dict(fields(header)).get(2):
                     return port
-        raise TimeoutError(f"etcd elected no leader within {START:g} s")
+        raise TimeoutError(f"etcd elected no leader within {STARTUP_TIMEOUT:g} s")
 
 
 # The main process.
 
 
-def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
             ports = free_ports(9)
-            ours, etcd = Ours(folder, ports[:3], stack), Etcd(folder, ports[3:], stack)
+            ours, etcd = (
+                MicroosCluster(folder, ports[:3], stack),
+                EtcdCluster(folder, ports[3:], stack),
+            )
             ours.wait()
             etcd.wait()
             sides = {
-                "ours": Part("ours", partial(ours.round, "put")),
-                "ours-lock": Part("ours-lock", partial(ours.round, "lock")),
-                "etcd": Part("etcd", partial(etcd.round, "put")),
-                "etcd-lock": Part("etcd-lock", partial(etcd.round, "lock")),
+                "ours": Workload("ours", partial(ours.round, "put")),
+                "ours-lock": Workload("ours-lock", partial(ours.round, "lock")),
+                "etcd": Workload("etcd", partial(etcd.round, "put")),
+                "etcd-lock": Workload("etcd-lock", partial(etcd.round, "lock")),
             }
             return measure(CLAIMS, sides, rounds, seconds, report)
     finally:
@@ -317,7 +320,7 @@ def main() -> int:
     etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
     about = machine(etcd.splitlines()[0])
     return run(
-        "Compare durable writes in microos and etcd.", "consensus_vs_peers.txt", about, figures
+        "Compare durable writes in microos and etcd.", "consensus_vs_peers.txt", about, benchmark
     )
 
 

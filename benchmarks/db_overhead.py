@@ -31,9 +31,9 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
-from _sides import (
+from _harness import (
     Claim,
-    Figures,
+    Comparison,
     Side,
     always,
     free_ports,
@@ -179,7 +179,7 @@ def driver(url: str, operation: str) -> None:
 WORKERS: dict[str, Callable[..., None]] = {"serving": serving, "node": node, "driver": driver}
 
 
-def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     extend_path()
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
@@ -214,7 +214,7 @@ def main() -> int:
         WORKERS[sys.argv[2]](*sys.argv[3:])
         return 0
     about = machine(f"SQLite {sqlite3.sqlite_version}")
-    return run("Measure the overhead of database access.", "db_overhead.txt", about, figures)
+    return run("Measure the overhead of database access.", "db_overhead.txt", about, benchmark)
 
 
 if __name__ == "__main__":

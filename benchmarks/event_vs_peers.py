@@ -37,10 +37,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from _sides import (
+from _harness import (
     SEED,
     Claim,
-    Figures,
+    Comparison,
     Side,
     Work,
     always,
@@ -55,7 +55,7 @@ from _sides import (
 )
 
 VALUE = random.Random(SEED).randbytes(100)
-TOGETHER = 100
+BATCH_SIZE = 100
 """The number of messages per acknowledgment."""
 RATE = 1000
 """Background events per second during `lock.busy`."""
@@ -84,7 +84,7 @@ async def confirm_all(node: Any) -> None:
         async for message in messages:
             number = message.value[0]
             counts[number] = counts.get(number, 0) + 1
-            if counts[number] == TOGETHER:
+            if counts[number] == BATCH_SIZE:
                 del counts[number]
                 await node.publish("bench.confirmed", number)
 
@@ -142,7 +142,7 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
             async def send(number: int) -> None:
                 handled[number] = trio.Event()
                 while not handled[number].is_set():  # Messages may be lost.
-                    for _ in range(TOGETHER):
+                    for _ in range(BATCH_SIZE):
                         await node.publish("bench.message", (number, VALUE))
                     with trio.move_on_after(1.0):
                         await handled[number].wait()
@@ -154,11 +154,11 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
 
             @asynccontextmanager
             async def busy() -> AsyncIterator[Work]:
-                began = trio.current_time()
+                started = trio.current_time()
 
                 async def publish_some(first: int) -> None:
                     for number in itertools.count(first, PUBLISHERS):
-                        await trio.sleep_until(began + number / RATE)
+                        await trio.sleep_until(started + number / RATE)
                         await events.publish(VALUE)
 
                 async with trio.open_nursery() as nursery:
@@ -176,8 +176,8 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
                         await trio.sleep(0.1)
                 yield publish if kind == "publish" else handle
 
-            begins = {"busy": busy, "idle": always(lock), "messages": always(send)}
-            await serve_rounds_with_trio(begins.get(kind, leading))
+            setups = {"busy": busy, "idle": always(lock), "messages": always(send)}
+            await serve_rounds_with_trio(setups.get(kind, leading))
 
     trio.run(main)
 
@@ -236,7 +236,7 @@ def nats(kind: str, port: str) -> None:
         async def count(message: Any) -> None:
             number = int.from_bytes(message.data[:8], "big")
             counts[number] = counts.get(number, 0) + 1
-            if counts[number] == TOGETHER:
+            if counts[number] == BATCH_SIZE:
                 del counts[number]
                 await client.publish("confirmed", message.data[:8])
 
@@ -245,7 +245,7 @@ def nats(kind: str, port: str) -> None:
 
         async def send(number: int) -> None:
             handled[number] = asyncio.Event()
-            for _ in range(TOGETHER):
+            for _ in range(BATCH_SIZE):
                 await client.publish("messages", number.to_bytes(8, "big") + VALUE)
             await handled[number].wait()
             del handled[number]
@@ -270,7 +270,7 @@ WORKERS: dict[str, Callable[..., None]] = {
 }
 
 
-def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
@@ -318,7 +318,7 @@ def main() -> int:
         "Compare microos events with Redis Streams and NATS.",
         "event_vs_peers.txt",
         about,
-        figures,
+        benchmark,
     )
 
 

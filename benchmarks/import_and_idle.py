@@ -60,7 +60,7 @@ async def main():
 """A script that opens an in-memory solo node after trio has already been imported."""
 
 
-class Figure(msgspec.Struct, frozen=True):
+class Measurement(msgspec.Struct, frozen=True):
     """The measurement for one claim, and its budget."""
 
     claim: str
@@ -70,7 +70,7 @@ class Figure(msgspec.Struct, frozen=True):
     detail: str
 
 
-def measure_opening() -> list[Figure]:
+def measure_opening() -> list[Measurement]:
     """Open nodes in fresh interpreters. The best run is the one least affected by noise."""
     of_trio, _ = _opened("import.open_over_trio", 60.0, module="microos", run="trio.run", call="")
     return [
@@ -81,7 +81,7 @@ def measure_opening() -> list[Figure]:
     ]
 
 
-def _opened(claim: str, budget: float, **program: str) -> tuple[Figure, Figure]:
+def _opened(claim: str, budget: float, **program: str) -> tuple[Measurement, Measurement]:
     """Measure the time and memory that opening a node takes."""
     imports, opens, memories, trios = [], [], [], []
     with tempfile.TemporaryDirectory() as cache:
@@ -102,12 +102,14 @@ def _opened(claim: str, budget: float, **program: str) -> tuple[Figure, Figure]:
             trios.append(float(output[3]))
     detail = f"{min(imports):.1f} ms of it in imports; trio itself takes {min(trios):.1f} ms"
     return (
-        Figure(f"{claim}_ms", min(opens), budget, "ms", detail),
-        Figure(f"{claim}_mb", min(memories), 10.0, "MB", f"worst of {TRIES}: {max(memories):.1f}"),
+        Measurement(f"{claim}_ms", min(opens), budget, "ms", detail),
+        Measurement(
+            f"{claim}_mb", min(memories), 10.0, "MB", f"worst of {TRIES}: {max(memories):.1f}"
+        ),
     )
 
 
-def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Figure]:
+def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Measurement]:
     """Measure the CPU and memory usage of an idle cluster."""
     with (
         tempfile.TemporaryDirectory(prefix="microos-bench-") as folder,
@@ -116,11 +118,11 @@ def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Figure]:
         nodes.form(NODES, "--preset", "local")
         report(f"{NODES} nodes have joined; settling for {SETTLE:g} s, measuring for {seconds:g} s")
         time.sleep(SETTLE)
-        cpu_before = [processor_time(node.pid) for node in nodes.all]
+        cpu_before = [cpu_time(node.pid) for node in nodes.all]
         started = time.monotonic()
         time.sleep(seconds)
         took = time.monotonic() - started
-        cpu_after = [processor_time(node.pid) for node in nodes.all]
+        cpu_after = [cpu_time(node.pid) for node in nodes.all]
         memory = [private_memory(node.pid) for node in nodes.all]
         assert len(nodes.running) == NODES, nodes.tails()
     percentages = [100 * (b - a) / took for a, b in zip(cpu_before, cpu_after, strict=True)]
@@ -130,12 +132,12 @@ def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Figure]:
     ]
 
 
-def _mean(claim: str, each: list[float], budget: float, unit: str) -> Figure:
+def _mean(claim: str, each: list[float], budget: float, unit: str) -> Measurement:
     detail = "each " + " ".join(f"{value:.2f}" for value in sorted(each)) + f" {unit}"
-    return Figure(claim, sum(each) / len(each), budget, unit, detail)
+    return Measurement(claim, sum(each) / len(each), budget, unit, detail)
 
 
-def processor_time(pid: int) -> float:
+def cpu_time(pid: int) -> float:
     """Return a process's user and system CPU time, in seconds."""
     stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
     fields = stat.rpartition(")")[2].split()
@@ -155,25 +157,25 @@ def machine() -> str:
     )
 
 
-def table(figures: list[Figure]) -> str:
+def table(measurements: list[Measurement]) -> str:
     head = f"{'claim':<28} {'ours':>9} {'budget':>9} {'ratio':>6}   detail"
     lines = [
         f"{row.claim:<28} {row.ours:>6.2f} {row.unit:<2} {row.budget:>6.2f} {row.unit:<2} "
         f"{row.ours / row.budget:>6.2f}   {row.detail}"
-        for row in figures
+        for row in measurements
     ]
     return "\n".join([head, *lines])
 
 
-def as_json(figure: Figure) -> str:
+def as_json(measurement: Measurement) -> str:
     return json.dumps(
         {
-            "claim": figure.claim,
-            "ours": round(figure.ours, 3),
-            "peer": figure.budget,
-            "ratio": round(figure.ours / figure.budget, 3),
+            "claim": measurement.claim,
+            "ours": round(measurement.ours, 3),
+            "peer": measurement.budget,
+            "ratio": round(measurement.ours / measurement.budget, 3),
             "better": "lower",
-            "unit": figure.unit,
+            "unit": measurement.unit,
         }
     )
 
@@ -193,9 +195,9 @@ def main() -> int:
     def report(line: str) -> None:
         print(line, file=sys.stderr, flush=True)
 
-    figures = [*measure_opening(), *measure_idle(10.0 if options.quick else 30.0, report)]
-    text = f"{about}\n\n{table(figures)}\n"
-    print("\n".join(map(as_json, figures)) if options.json else f"\n{text}")
+    measurements = [*measure_opening(), *measure_idle(10.0 if options.quick else 30.0, report)]
+    text = f"{about}\n\n{table(measurements)}\n"
+    print("\n".join(map(as_json, measurements)) if options.json else f"\n{text}")
     if options.save:
         RESULT.write_text(text, encoding="utf-8")
     return 0

@@ -37,10 +37,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from _sides import (
+from _harness import (
     SEED,
     Claim,
-    Figures,
+    Comparison,
     Side,
     Work,
     always,
@@ -177,7 +177,7 @@ WORKERS: dict[str, Callable[..., None]] = {
 }
 
 
-def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
@@ -252,7 +252,7 @@ def main() -> int:
     )
     client = importlib.import_module("redis").__version__
     about = machine(" ".join(version.stdout.split()[:3]), f"redis-py {client}")
-    return run("Compare the microos KV store with Redis.", "kv_vs_peers.txt", about, figures)
+    return run("Compare the microos KV store with Redis.", "kv_vs_peers.txt", about, benchmark)
 
 
 if __name__ == "__main__":

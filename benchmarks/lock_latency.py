@@ -19,14 +19,14 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from _sides import always, free_ports, serve_rounds_with_trio, server, worker
-from import_and_idle import Figure, as_json, machine, table
+from _harness import always, free_ports, serve_rounds_with_trio, server, worker
+from import_and_idle import Measurement, as_json, machine, table
 
 NODES = 3
 BUDGET = 10.0
 """The budget for the median latency, in milliseconds."""
 
-START = 60.0
+STARTUP_TIMEOUT = 60.0
 """Seconds to wait for the cluster to have three voters."""
 
 RESULT = Path(__file__).parent / "results" / "lock_latency.txt"
@@ -51,7 +51,7 @@ def member(kind: str, port: str, seeds: str, data: str) -> None:
             if kind == "server":
                 print("open", flush=True)
                 await trio.sleep_forever()
-            with trio.fail_after(START):
+            with trio.fail_after(STARTUP_TIMEOUT):
                 while len(node.statistics().voters) < NODES:  # noqa: ASYNC110 - there is no event
                     await trio.sleep(0.1)
 
@@ -64,7 +64,7 @@ def member(kind: str, port: str, seeds: str, data: str) -> None:
     trio.run(main)
 
 
-def measure(claim: str, seconds: float, *, durable: bool) -> Figure:
+def measure(claim: str, seconds: float, *, durable: bool) -> Measurement:
     """Start a cluster and measure one round."""
     data = "data" if durable else ""
     with tempfile.TemporaryDirectory(prefix="microos-bench-") as name, ExitStack() as stack:
@@ -76,7 +76,7 @@ def measure(claim: str, seconds: float, *, durable: bool) -> Figure:
         client.round(1, min(1.0, seconds))  # Warm up.
         found = client.round(1, seconds)
     detail = f"p99 {found.p99_ms:.2f} ms; {found.per_second:.0f}/s sequentially"
-    return Figure(claim, found.p50_ms, BUDGET, "ms", detail)
+    return Measurement(claim, found.p50_ms, BUDGET, "ms", detail)
 
 
 def main() -> int:
@@ -91,12 +91,12 @@ def main() -> int:
     )
     options = parser.parse_args()
     about, seconds = machine(), 1.0 if options.quick else 10.0
-    figures = [
+    measurements = [
         measure("sync.lock_ms", seconds, durable=False),
         measure("sync.lock.durable_ms", seconds, durable=True),
     ]
-    text = f"{about}\n\n{table(figures)}\n"
-    print("\n".join(map(as_json, figures)) if options.json else f"\n{text}")
+    text = f"{about}\n\n{table(measurements)}\n"
+    print("\n".join(map(as_json, measurements)) if options.json else f"\n{text}")
     if options.save:
         RESULT.write_text(text, encoding="utf-8")
     return 0

@@ -51,7 +51,7 @@ from microos.settings import TraceSettings
 
 RESULT = Path(__file__).parent / "results" / "observe_vs_peers.txt"
 ROUNDS = 15
-PAUSE = 0.2
+DRAIN_DELAY = 0.2
 """Seconds to wait after each round, so that the log writer can drain its queue."""
 REPEATS = 5_000
 """Must not exceed the capacity of the log queue, or lines would be dropped."""
@@ -142,7 +142,7 @@ def measure(claim: Claim) -> str:
     for _ in range(ROUNDS):
         for found, step in ((ours, claim.ours), (theirs, claim.peer)):
             found.append(Timer(step).timeit(REPEATS) / REPEATS * 1e9)
-            time.sleep(PAUSE)
+            time.sleep(DRAIN_DELAY)
     return row(claim.name, ours, theirs, claim.goal)
 
 
@@ -211,12 +211,12 @@ async def measure_calls() -> str:
         for number in range(2 * ROUNDS + 2):
             is_on = number % 2 == 1
             record([callee, caller], is_on=is_on)
-            began = time.process_time()
+            started = time.process_time()
             async with trio.open_nursery() as nursery:
                 for _ in range(IN_FLIGHT):
                     nursery.start_soon(call, caller)
             if number >= 2:
-                times[is_on].append((time.process_time() - began) / CALLS * 1e9)
+                times[is_on].append((time.process_time() - started) / CALLS * 1e9)
         record([callee, caller], is_on=True)
     return row("rpc.echo.64", times[True], times[False], 1.1)
 

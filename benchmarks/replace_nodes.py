@@ -20,8 +20,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from _picture import RESULTS
-from _sides import machine
+from _chart import RESULTS
+from _harness import machine
 
 from microos import blocking
 from microos.settings import Settings
@@ -64,7 +64,7 @@ def measure(cluster: Processes, count: int) -> tuple[dict[str, str], bool]:
 
     seeds = ",".join(cluster.seeds)
     new = [cluster.add(name, free_port(), seeds, "--bootstrap", "join") for name in "xyz"]
-    began = time.perf_counter()
+    started = time.perf_counter()
     for node in new:
         node.start()
     eventually(lambda: all(len(node.states()) >= 6 for node in old), "the new nodes have joined")
@@ -82,13 +82,13 @@ def measure(cluster: Processes, count: int) -> tuple[dict[str, str], bool]:
         for batch in batches(count):
             found = bucket.get_many(list(batch), timeout=TIMEOUT)
             lost += sum(found.get(key) != value for key, value in batch.items())
-    rate = count / (ended - began)  # Slots may begin to move before the signal.
+    rate = count / (ended - started)  # Slots may begin to move before the signal.
     rows = {
         "keys": f"{count:,} with values of {VALUE_BYTES} bytes, three replicas each",
         "keys lost": f"{lost:,}",
         "exit codes of the old nodes": " ".join(map(str, codes)),
         "SIGTERM to last exit": f"{ended - signalled:.1f} s",
-        "first start to last exit": f"{ended - began:.1f} s",
+        "first start to last exit": f"{ended - started:.1f} s",
         "transfer rate": f"{rate:,.0f} keys/s to each new node, {3 * rate:,.0f} in total",
         "memory per key and replica": f"{(loaded - empty) / count:.0f} bytes resident, "
         f"{charged / count:.0f} charged to kv.memory",

@@ -63,7 +63,7 @@ class RoundRobin:
         """Ignore the latency of a call."""
 
 
-class AtRandom(RoundRobin):
+class UniformRandom(RoundRobin):
     """Picks a random instance."""
 
     def __init__(self, generator: random.Random) -> None:
@@ -75,7 +75,7 @@ class AtRandom(RoundRobin):
         return self._random.choice(candidates)
 
 
-class PeakEwma(AtRandom):
+class PeakEwma(UniformRandom):
     """Picks the better of two random instances."""
 
     def __init__(self, generator: random.Random) -> None:
@@ -100,7 +100,7 @@ class PeakEwma(AtRandom):
         self._costs[node] = max(took, cost * weight + took * (1.0 - weight)), now
 
 
-class Compared(Model):
+class PolicyModel(Model):
     """The simulation model with a replaceable balancing policy."""
 
     picks: Mapping[EndpointView, RoundRobin]
@@ -121,7 +121,7 @@ class Compared(Model):
             pick.ended(request.attempt.node_id, self.now - request.began, self.now)
 
 
-class Figures(msgspec.Struct, frozen=True):
+class PolicyResult(msgspec.Struct, frozen=True):
     """The results for one policy."""
 
     claim: str
@@ -133,9 +133,9 @@ class Figures(msgspec.Struct, frozen=True):
 
 def measure(
     name: str, make: Callable[[random.Random], RoundRobin] | None, policy: Policy, seconds: float
-) -> Figures:
+) -> PolicyResult:
     """Warm up, then simulate and measure `seconds` of traffic."""
-    model = Compared(
+    model = PolicyModel(
         SEED, instances=INSTANCES, callers=CALLERS, load=LOAD, workers=WORKERS, policy=policy
     )
     model.picks = {}
@@ -146,7 +146,7 @@ def measure(
     model.run(until=WARM_UP)
     model.run(until=WARM_UP + seconds)
     calls = model.picked.total() + model.refused
-    return Figures(
+    return PolicyResult(
         name,
         1000 * model.quantile(0.5),
         1000 * model.quantile(0.99),
@@ -163,7 +163,7 @@ def main() -> int:
     )
     options = parser.parse_args()
     seconds = 5.0 if options.quick else 30.0
-    rules = {"round robin": RoundRobin, "random": AtRandom, "peak EWMA": PeakEwma}
+    rules = {"round robin": RoundRobin, "random": UniformRandom, "peak EWMA": PeakEwma}
     found = [measure("least load", None, Policy(), seconds)]
     for breaker in (None, Breaker()):
         for name, make in rules.items():

@@ -37,10 +37,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from _sides import (
+from _harness import (
     SEED,
     Claim,
-    Figures,
+    Comparison,
     Side,
     Work,
     always,
@@ -255,7 +255,7 @@ def grpc_blocking(port: str) -> None:
 
 # The floor: what efficient hand-written trio code costs without microos.
 
-HEAD = 8
+HEADER_SIZE = 8
 """The size of a frame header: a 4-byte body length and a 4-byte call number."""
 
 
@@ -266,12 +266,12 @@ def frame(number: int, body: bytes) -> bytes:
 def frames(buffer: bytearray) -> list[tuple[int, bytes]]:
     """Remove and return the complete frames in the buffer."""
     found, start = [], 0
-    while len(buffer) - start >= HEAD:
-        end = start + HEAD + int.from_bytes(buffer[start : start + 4], "big")
+    while len(buffer) - start >= HEADER_SIZE:
+        end = start + HEADER_SIZE + int.from_bytes(buffer[start : start + 4], "big")
         if len(buffer) < end:
             break
-        number = int.from_bytes(buffer[start + 4 : start + HEAD], "big")
-        found.append((number, bytes(buffer[start + HEAD : end])))
+        number = int.from_bytes(buffer[start + 4 : start + HEADER_SIZE], "big")
+        found.append((number, bytes(buffer[start + HEADER_SIZE : end])))
         start = end
     del buffer[:start]
     return found
@@ -321,19 +321,19 @@ def floor(port: str) -> None:
             while data := await stream.receive_some(1 << 16):
                 buffer += data
                 for number, body in frames(buffer):
-                    task, answer = pending.pop(number)
-                    answer.append(body)
+                    task, response = pending.pop(number)
+                    response.append(body)
                     trio.lowlevel.reschedule(task)
 
         async def work(number: int) -> object:
             nonlocal count
             count += 1
-            answer: list[bytes] = []
-            pending[count] = (trio.lowlevel.current_task(), answer)
+            response: list[bytes] = []
+            pending[count] = (trio.lowlevel.current_task(), response)
             outbox.append(frame(count, BODY))
             awake.set()
             await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
-            return answer[0]
+            return response[0]
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
@@ -372,7 +372,7 @@ CLIENTS = {
 }
 
 
-def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Figures]:
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
@@ -394,7 +394,7 @@ def main() -> int:
         print("needs grpcio: pip install --group bench", file=sys.stderr)
         return 1
     about = machine(f"grpcio {importlib.import_module('grpc').__version__}")
-    return run("Compare microos RPC with gRPC.", "rpc_vs_peers.txt", about, figures)
+    return run("Compare microos RPC with gRPC.", "rpc_vs_peers.txt", about, benchmark)
 
 
 if __name__ == "__main__":

@@ -83,12 +83,12 @@ def stub() -> str:
         for node in modules[name].body
         if isinstance(node, ast.FunctionDef)
     }
-    bridges = []
+    signatures = []
     for name, result in FUNCTIONS.items():
-        bridge = _method(functions["current_node" if name == "current_node" else "open"])
-        bridge.name, bridge.returns = name, ast.parse(result, mode="eval").body
-        bridges.append(ast.unparse(bridge))
-    rest = "\n\n".join([LAZY, *bridges])
+        signature = _method(functions["current_node" if name == "current_node" else "open"])
+        signature.name, signature.returns = name, ast.parse(result, mode="eval").body
+        signatures.append(ast.unparse(signature))
+    rest = "\n\n".join([LAZY, *signatures])
     imports = _imports(modules, {**classes, OPEN: rest}, names)
     return _formatted("\n".join([HEAD, *imports, VARIABLES, *classes.values(), rest]))
 

@@ -186,7 +186,7 @@ def table(rows: list[tuple[str, str]]) -> str:
     return "\n".join(["| Option | Description |", "|---|---|", *lines])
 
 
-MADE = {
+GENERATORS = {
     "docs/settings.md": settings_manual,
     "docs/cli.md": command_manual,
     "microos/blocking.pyi": blocking_stub.stub,
@@ -195,7 +195,7 @@ MADE = {
 
 def main() -> None:
     """Write all generated files."""
-    for name, text in MADE.items():
+    for name, text in GENERATORS.items():
         (ROOT / name).write_text(text(), encoding="utf-8")
         sys.stdout.write(f"{name}\n")
 

@@ -39,8 +39,8 @@ import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 
-from demo.processes import Cluster, FailedError
-from demo.scenes import SCENES, run_on
+from demo.processes import CheckFailedError, Cluster
+from demo.scenes import SCENES, keep_running
 from demo.screen import Screen, live_view
 from microos.errors import MicroosError
 
@@ -64,19 +64,19 @@ def main() -> int:
             with contextlib.suppress(KeyboardInterrupt):  # All steps are done.
                 print(screen.json() if options.json else screen.table(), flush=True)
                 if options.keep:
-                    run_on(cluster)
+                    keep_running(cluster)
     except KeyboardInterrupt:
         print("interrupted; all nodes have been killed", file=sys.stderr)
         shutil.rmtree(folder)
         return 130
-    except (FailedError, MicroosError) as error:
+    except (CheckFailedError, MicroosError) as error:
         return _failed(error, screen, folder)
     shutil.rmtree(folder)
     return 0
 
 
 def _failed(error: Exception, screen: Screen, folder: Path) -> int:
-    node = error.node if isinstance(error, FailedError) else None
+    node = error.node if isinstance(error, CheckFailedError) else None
     step = screen.rows[-1].what.strip() if screen.rows else "start"
     where = f" on {node.name}" if node is not None else ""
     log = node.log if node is not None else folder / "*.log"

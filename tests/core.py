@@ -18,7 +18,7 @@ OURS = ("microos", "tests")
 
 def core_modules() -> frozenset[str]:
     """Return the top-level modules of the required dependencies, including transitive ones."""
-    wanted: dict[str, None] = {}
+    pending: dict[str, None] = {}
     todo = ["microos"]
     while todo:
         name = todo.pop()
@@ -31,13 +31,13 @@ def core_modules() -> frozenset[str]:
             if found is None or re.search(r";.*\bextra\s*==", requirement):
                 continue
             other = _normal(found[0])
-            if other not in wanted:
-                wanted[other] = None
+            if other not in pending:
+                pending[other] = None
                 todo.append(other)
     return frozenset(
         module
         for module, distributions in packages_distributions().items()
-        if any(_normal(distribution) in wanted for distribution in distributions)
+        if any(_normal(distribution) in pending for distribution in distributions)
     )
 
 
@@ -45,7 +45,7 @@ def _normal(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-class _Refuse(MetaPathFinder):
+class _ImportBlocker(MetaPathFinder):
     def __init__(self, allowed: frozenset[str]) -> None:
         self._allowed = allowed
 
@@ -60,4 +60,4 @@ class _Refuse(MetaPathFinder):
 
 def only_core() -> None:
     """Make every later import of an optional dependency fail."""
-    sys.meta_path.insert(0, _Refuse(core_modules() | frozenset(OURS)))
+    sys.meta_path.insert(0, _ImportBlocker(core_modules() | frozenset(OURS)))

@@ -29,8 +29,8 @@ from tests.sim import test_hostile_commands as machines
 from tests.sim import test_runs as runs
 from tests.storage import test_crash as storage
 from tests.test_decoders import (
-    test_changed_messages_raise_only_protocol_errors,
-    test_changed_packets_raise_only_protocol_errors,
+    test_mutated_messages_raise_only_protocol_errors,
+    test_mutated_packets_raise_only_protocol_errors,
 )
 
 LIMIT = 300
@@ -38,8 +38,8 @@ LIMIT = 300
 
 
 TARGETS: Sequence[Callable[[int], object]] = (
-    test_changed_messages_raise_only_protocol_errors,
-    test_changed_packets_raise_only_protocol_errors,
+    test_mutated_messages_raise_only_protocol_errors,
+    test_mutated_packets_raise_only_protocol_errors,
     lambda seed: trio.run(
         storage.test_modified_files_are_reported_corrupt_or_recover_an_earlier_state, seed
     ),

@@ -47,7 +47,7 @@ def test_generated_docs_are_up_to_date(tmp_path: Path) -> None:
         f"sys.path.insert(0, {str(ROOT / 'docs')!r})\n"
         "import blocking_stub; blocking_stub._formatted = str\n"  # `make test` has no ruff.
         f"made = runpy.run_path({str(ROOT / 'docs' / 'generate.py')!r})\n"
-        "for name, text in made['MADE'].items():\n"
+        "for name, text in made['GENERATORS'].items():\n"
         "    path = pathlib.Path(sys.argv[1], name)\n"
         "    path.parent.mkdir(exist_ok=True)\n"
         "    path.write_text(text(), encoding='utf-8')"
@@ -63,14 +63,14 @@ def test_generated_docs_are_up_to_date(tmp_path: Path) -> None:
 
 def test_ratios_chart_matches_saved_results(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    picture = importlib.import_module("_picture")
+    chart = importlib.import_module("_chart")
 
-    claims = picture.bars()
+    claims = chart.bars()
 
-    charted = [claim for labels in picture.SECTIONS.values() for claim in labels]
+    charted = [claim for labels in chart.SECTIONS.values() for claim in labels]
     assert sorted(charted) == sorted(claims), "the chart must show every measured row"
     kept = (ROOT / "benchmarks" / "results" / "ratios.svg").read_text(encoding="utf-8")
-    assert kept == picture.render(claims), "run benchmarks/_picture.py"
+    assert kept == chart.render(claims), "run benchmarks/_chart.py"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

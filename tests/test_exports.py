@@ -82,10 +82,10 @@ OPTIONAL = (
 def loaded_by(code: str) -> set[str]:
     """Return the modules that a new interpreter has loaded after running `code`."""
     script = f"{code}\nimport json, sys; print(json.dumps(sorted(sys.modules)))"
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT
     )
-    return set(json.loads(ended.stdout))
+    return set(json.loads(result.stdout))
 
 
 def test_public_names_match_the_snapshot() -> None:

@@ -23,7 +23,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 def run(*arguments: object, folder: Path) -> str:
     """Run `python -m` with these arguments, assert that it succeeds, and return its output."""
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, *(str(argument) for argument in arguments)],
         cwd=folder,
         env={**os.environ, "PYTHONPATH": str(folder)},
@@ -31,8 +31,8 @@ def run(*arguments: object, folder: Path) -> str:
         text=True,
         check=False,
     )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.mark.slow
@@ -96,7 +96,9 @@ def test_every_dependency_is_pinned_to_a_version_and_not_to_a_url() -> None:
         *PROJECT["dependency-groups"].values(),
     ]
 
-    for wanted in (Requirement(line) for group in groups for line in group):
-        versions = [version for name, version in pins if name == canonicalize_name(wanted.name)]
-        assert versions, f"{wanted} is not pinned; run `make upgrade-pins`"
-        assert all(version in wanted.specifier for version in versions), wanted
+    for requirement in (Requirement(line) for group in groups for line in group):
+        versions = [
+            version for name, version in pins if name == canonicalize_name(requirement.name)
+        ]
+        assert versions, f"{requirement} is not pinned; run `make upgrade-pins`"
+        assert all(version in requirement.specifier for version in versions), requirement

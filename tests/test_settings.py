@@ -38,7 +38,7 @@ def load(text: str = "", tmp_path: Path | None = None, **arguments: Any) -> Sett
     return Settings.load(path, {}, **arguments)
 
 
-def faults(**arguments: Any) -> tuple[str, ...]:
+def validation_errors(**arguments: Any) -> tuple[str, ...]:
     with pytest.raises(SettingsError) as caught:
         Settings.load(None, {}, **arguments)
     return caught.value.errors
@@ -91,13 +91,13 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
     open_node: dict[str, Any] = {"cluster": "shop", "secret": format_key(bytes(range(KEY_SIZE)))}
 
     for bind in ("0.0.0.0:7946", "[::]:7946"):
-        (fault,) = faults(bind=bind, **open_node)
-        assert "set advertise to an address of this machine, such as 10.0.0.5:7946" in fault
+        (message,) = validation_errors(bind=bind, **open_node)
+        assert "set advertise to an address of this machine, such as 10.0.0.5:7946" in message
         for address in ("10.0.0.5:0", "[2001:db8::5]:80"):
             Settings.load(None, {}, bind=bind, advertise=address, **open_node)
     for wrong in ("10.0.0.5", "0.0.0.0:1", "example.com:80", ":1"):
-        (fault,) = faults(advertise=wrong)
-        assert f"got {wrong!r}; use the form 10.0.0.5:7946" in fault
+        (message,) = validation_errors(advertise=wrong)
+        assert f"got {wrong!r}; use the form 10.0.0.5:7946" in message
 
 
 def test_environment_supports_every_kind_of_setting() -> None:
@@ -185,24 +185,24 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_settings_are_reported_with_their_name(
-    arguments: dict[str, Any], fault: str
+    arguments: dict[str, Any], message: str
 ) -> None:
-    (found,) = faults(**arguments)
+    (found,) = validation_errors(**arguments)
 
-    assert found.startswith(fault)
+    assert found.startswith(message)
     assert "\n" not in found
 
 
 def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
-    assert faults(bind="10.0.0.5:7946") == (
+    assert validation_errors(bind="10.0.0.5:7946") == (
         "bind: listening on the non-loopback address 10.0.0.5 requires a cluster secret; "
         "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
         "or bind 127.0.0.1",
         "cluster: listening on the non-loopback address 10.0.0.5 requires a cluster label, "
         "got the default 'local'; set cluster",
     )
-    assert len(faults(bind="example.org:1", cluster="shop")) == 1
-    assert len(faults(bind="10.0.0.5:7946", secret=KEY)) == 1
+    assert len(validation_errors(bind="example.org:1", cluster="shop")) == 1
+    assert len(validation_errors(bind="10.0.0.5:7946", secret=KEY)) == 1
     load(bind="10.0.0.5:7946", secret=KEY, cluster="shop").validate()
 
 
@@ -215,10 +215,10 @@ def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
         (",".join([KEY] * 9), "expected at most 8 keys, got 9"),
     ],
 )
-def test_invalid_secret_is_not_shown(secret: str, fault: str) -> None:
-    (found,) = faults(secret=secret)
+def test_invalid_secret_is_not_shown(secret: str, message: str) -> None:
+    (found,) = validation_errors(secret=secret)
 
-    assert found.startswith(f"secret: {fault}")
+    assert found.startswith(f"secret: {message}")
     assert KEY not in found
     assert "hunter2" not in found
 
@@ -288,18 +288,18 @@ def test_every_way_to_create_settings_converts_values_alike(
     ],
 )
 def test_every_way_to_create_settings_reports_the_same_errors(
-    way: str, changes: dict[str, Any], faults: list[str]
+    way: str, changes: dict[str, Any], validation_errors: list[str]
 ) -> None:
     with pytest.raises(SettingsError) as of_file:
         Settings.load(None, {}, preset="lan", **changes)
     with pytest.raises(SettingsError) as caught:
         WAYS[way](**changes)
 
-    argument_faults = sorted(fault.replace(" (argument)", "") for fault in caught.value.errors)
-    assert argument_faults == sorted(
-        fault.replace(" (argument)", "") for fault in of_file.value.errors
+    argument_errors = sorted(message.replace(" (argument)", "") for message in caught.value.errors)
+    assert argument_errors == sorted(
+        message.replace(" (argument)", "") for message in of_file.value.errors
     )
-    assert [fault.partition(":")[0] for fault in argument_faults] == faults
+    assert [message.partition(":")[0] for message in argument_errors] == validation_errors
 
 
 def test_section_given_as_a_mapping_keeps_the_other_fields() -> None:

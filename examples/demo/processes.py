@@ -33,7 +33,7 @@ TIMEOUT = 60.0
 T = TypeVar("T")
 
 
-class FailedError(Exception):
+class CheckFailedError(Exception):
     """Raised when one of the demo's checks fails. `node` is the affected node, if any."""
 
     def __init__(self, what: str, node: Node | None = None) -> None:
@@ -186,9 +186,11 @@ class Cluster:
                 last = f" ({error})"
             for other in self.running:
                 if not other.is_running:
-                    raise FailedError(f"the node exited with status {other.wait()}", other)
+                    raise CheckFailedError(f"the node exited with status {other.wait()}", other)
             if time.monotonic() > until:
-                raise FailedError(f"timed out after {TIMEOUT:g} s waiting until {what}{last}", node)
+                raise CheckFailedError(
+                    f"timed out after {TIMEOUT:g} s waiting until {what}{last}", node
+                )
             time.sleep(0.02)
 
 

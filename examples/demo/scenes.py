@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from demo.packages import PACKAGES, place_order
-from demo.processes import CLUSTER, Cluster, FailedError, Node
+from demo.processes import CLUSTER, CheckFailedError, Cluster, Node
 from demo.screen import Screen
 from demo.traffic import INITIAL_STOCK, ITEMS, Traffic, count_of, order
 from microos.errors import MicroosError
@@ -20,13 +20,13 @@ PROGRESS = 10
 VOTERS = 5
 """A cluster of five or more nodes has five voters, and the demo has at least six with the shop."""
 
-ORDER_PAUSE = 0.2
+ORDER_INTERVAL = 0.2
 """Seconds between orders once all steps are done."""
 
 
 def form(cluster: Cluster, screen: Screen) -> None:
     """Start all daemons and shop processes simultaneously."""
-    wanted = {"orders": 2, "payments": 2, "stock": 2}
+    expected = {"orders": 2, "payments": 2, "stock": 2}
     with screen.step("the cluster forms") as row:
         for node in (*cluster.nodes, *cluster.shops):
             node.start()
@@ -46,16 +46,16 @@ def form(cluster: Cluster, screen: Screen) -> None:
 
         def found(node: Node) -> bool:
             known = {each["service"]: each["instances"] for each in node.ask("services")}
-            return known.items() >= wanted.items()
+            return known.items() >= expected.items()
 
-        cluster.wait(found, f"it sees {len(wanted)} services with two instances each")
-        row.detail = f"{len(wanted)} services with two instances each"
+        cluster.wait(found, f"it sees {len(expected)} services with two instances each")
+        row.detail = f"{len(expected)} services with two instances each"
     with screen.step("the store is fully replicated") as row:
         count = len(cluster.running)
         cluster.wait(lambda node: len(node.ring()["members"]) == count, "all nodes own keys")
         cluster.wait_until_complete()
-        copies = [member["replicas"] for member in cluster.nodes[0].ring()["members"]]
-        row.detail = f"1024 slots × 3 replicas, {min(copies)} to {max(copies)} per node"
+        replicas = [member["replicas"] for member in cluster.nodes[0].ring()["members"]]
+        row.detail = f"1024 slots × 3 replicas, {min(replicas)} to {max(replicas)} per node"
 
 
 def _console(node: Node) -> str:
@@ -73,14 +73,14 @@ def use_packages(cluster: Cluster, screen: Screen) -> None:
     """Demonstrate each package as a separate step."""
     for use in PACKAGES:
         with screen.step(use.__name__) as row:
-            row.detail = _used(use, cluster.nodes[1], cluster.nodes[0])
+            row.detail = _demonstrate(use, cluster.nodes[1], cluster.nodes[0])
 
 
-def _used(use: Callable[[Node, Node], str], a: Node, b: Node) -> str:
+def _demonstrate(use: Callable[[Node, Node], str], a: Node, b: Node) -> str:
     try:
         return use(a, b)
     except AssertionError as error:
-        raise FailedError(f"{use.__name__}: {error}", b) from error
+        raise CheckFailedError(f"{use.__name__}: {error}", b) from error
 
 
 def survive_failures(cluster: Cluster, screen: Screen) -> None:
@@ -112,7 +112,7 @@ def _kill_a_shop(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
     _add_gaps(screen, traffic, killed)
     with screen.step("all packages work while a node is dead") as row:
         for use in PACKAGES:
-            _used(use, cluster.nodes[0], cluster.shops[0])
+            _demonstrate(use, cluster.nodes[0], cluster.shops[0])
         row.detail = f"the same {len(PACKAGES)} steps, on other nodes"
     with screen.step("a node joins and the killed one restarts") as row:
         late_shop.start()
@@ -181,7 +181,9 @@ def _check_calls(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
         orders = traffic.orders
         missed = {node.name for node in cluster.running} - orders.per_node.keys()
         if missed:
-            raise FailedError(f"these nodes acknowledged no orders: {', '.join(sorted(missed))}")
+            raise CheckFailedError(
+                f"these nodes acknowledged no orders: {', '.join(sorted(missed))}"
+            )
         endpoints = [each for node in cluster.running for each in node.status()["endpoints"]]
         retries = sum(endpoint["retries"] for endpoint in endpoints)
         row.detail = (
@@ -207,10 +209,10 @@ def _check_writes(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
 def _check_config(node: Node, count: int) -> None:
     """Check with a linearizable read that every config write took effect exactly once."""
     state = node.ask("config.get", path="ledger", latest=True)
-    wanted = {f"w{number:05}": number for number in range(1, count + 1)}
-    if state["version"] != count or state["value"] != wanted:
-        lost = len(wanted.keys() - (state["value"] or {}).keys())
-        raise FailedError(f"config: {lost} of {count} lost, version {state['version']}", node)
+    expected = {f"w{number:05}": number for number in range(1, count + 1)}
+    if state["version"] != count or state["value"] != expected:
+        lost = len(expected.keys() - (state["value"] or {}).keys())
+        raise CheckFailedError(f"config: {lost} of {count} lost, version {state['version']}", node)
 
 
 def _check_store(node: Node, count: int) -> None:
@@ -218,7 +220,7 @@ def _check_store(node: Node, count: int) -> None:
     with node.stream("kv.scan", bucket="ledger") as items:
         found = {item["key"]: item["value"] for item in items}
     if found != {f"w{number:05}": number for number in range(1, count + 1)}:
-        raise FailedError(f"store: found {len(found)} of {count} writes", node)
+        raise CheckFailedError(f"store: found {len(found)} of {count} writes", node)
 
 
 def _check_orders(cluster: Cluster, count: int) -> None:
@@ -226,10 +228,10 @@ def _check_orders(cluster: Cluster, count: int) -> None:
     nodes = cluster.running
     for number in range(1, count + 1):
         node = nodes[number % len(nodes)]
-        wanted = order(number)
-        found = node.call("orders.find", wanted["id"])
-        if found != wanted:
-            raise FailedError(f"order {number} was lost: got {found}", node)
+        expected = order(number)
+        found = node.call("orders.find", expected["id"])
+        if found != expected:
+            raise CheckFailedError(f"order {number} was lost: got {found}", node)
     sold = dict.fromkeys(ITEMS, 0)
     for number in range(1, count + 1):
         sold[str(order(number)["item"])] += count_of(number)
@@ -237,12 +239,12 @@ def _check_orders(cluster: Cluster, count: int) -> None:
         node = nodes[0]
         left = node.call("stock.left", item)
         if left != INITIAL_STOCK - sold[item]:
-            raise FailedError(
+            raise CheckFailedError(
                 f"{item}: {left} left after selling {sold[item]} of {INITIAL_STOCK}", node
             )
 
 
-def run_on(cluster: Cluster) -> None:
+def keep_running(cluster: Cluster) -> None:
     """Keep the cluster running with a trickle of orders until Ctrl-C."""
     console = _console(cluster.nodes[0])
     show = f"the console is at {console}, and " if console else ""
@@ -254,7 +256,7 @@ def run_on(cluster: Cluster) -> None:
     for node in itertools.cycle(cluster.running):
         with suppress(MicroosError):
             place_order(node)
-        time.sleep(ORDER_PAUSE)
+        time.sleep(ORDER_INTERVAL)
 
 
 SCENES = (form, use_packages, survive_failures)

@@ -34,9 +34,9 @@ class Screen:
         """Time the block as one step. The block should store its result in `row.detail`."""
         row = Row(what)
         self.rows.append(row)
-        began = time.monotonic()
+        started = time.monotonic()
         yield row
-        self.finish(row, time.monotonic() - began)
+        self.finish(row, time.monotonic() - started)
 
     def add(self, what: str, seconds: float, detail: str) -> None:
         """Add a step that the caller has already timed."""

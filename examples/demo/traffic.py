@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from demo.processes import TIMEOUT, Cluster, FailedError, Node
+from demo.processes import TIMEOUT, CheckFailedError, Cluster, Node
 from microos.errors import MicroosError, UnavailableError, UncertainError, root_cause
 
-PAUSE = 0.02
+INTERVAL = 0.02
 """Seconds between operations, which leaves the nodes enough CPU time on a small machine."""
 
 ITEMS = ("book", "pen", "lamp")
@@ -62,7 +62,7 @@ class Worker(threading.Thread):
 
     def run(self) -> None:
         try:
-            while not self._stopping.wait(PAUSE):
+            while not self._stopping.wait(INTERVAL):
                 self._repeat_until_acknowledged(len(self.acknowledged) + 1)
         except BaseException as error:  # `Traffic` re-raises this.
             self.error = error
@@ -80,11 +80,11 @@ class Worker(threading.Thread):
                 # An uncertain write inside a handler arrives as the cause of a RemoteError.
                 is_uncertain = isinstance(root_cause(error), UncertainError)
                 if self._strict and was_running and not is_uncertain:
-                    raise FailedError(f"{self.what} {number} failed: {error}", node) from error
+                    raise CheckFailedError(f"{self.what} {number} failed: {error}", node) from error
             else:
                 break
             if time.monotonic() > until:
-                raise FailedError(f"{self.what} {number} was not acknowledged in time", node)
+                raise CheckFailedError(f"{self.what} {number} was not acknowledged in time", node)
         self.acknowledged.append(time.monotonic())
         self.per_node[node.name] = self.per_node.get(node.name, 0) + 1
 
@@ -168,7 +168,7 @@ def _write_store(node: Node, number: int) -> None:
     if number > 1:
         found = node.ask("kv.get", bucket="ledger", key=f"w{number - 1:05}")["value"]
         if found != number - 1:
-            raise FailedError(f"store write {number - 1} was lost: got {found}", node)
+            raise CheckFailedError(f"store write {number - 1} was lost: got {found}", node)
     node.ask("kv.put", bucket="ledger", key=f"w{number:05}", value=number)
 
 
@@ -185,6 +185,6 @@ def count_of(number: int) -> int:
 
 def _place_order(node: Node, number: int) -> None:
     receipt = node.call("orders.place", order(number))
-    wanted = {"order_id": f"o-{number}", "charged_cents": PRICE_CENTS * count_of(number)}
-    if receipt != wanted:
-        raise FailedError(f"order {number}: expected {wanted}, got {receipt}", node)
+    expected = {"order_id": f"o-{number}", "charged_cents": PRICE_CENTS * count_of(number)}
+    if receipt != expected:
+        raise CheckFailedError(f"order {number}: expected {expected}, got {receipt}", node)

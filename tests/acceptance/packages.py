@@ -38,11 +38,11 @@ TIMEOUT = 1.0
 
 async def in_time(operation: Awaitable[T]) -> T:
     """Await an operation that was given `TIMEOUT`, and assert that it honors the timeout."""
-    began = trio.current_time()
+    started = trio.current_time()
     try:
         return await operation
     finally:
-        assert trio.current_time() - began <= TIMEOUT + 0.1, operation
+        assert trio.current_time() - started <= TIMEOUT + 0.1, operation
 
 
 @dataclass
@@ -50,7 +50,7 @@ class Order:
     total: int
 
 
-class Uses:
+class PackageCheck:
     """Runs a few representative operations of each package on one node.
 
     Args:

@@ -57,7 +57,7 @@ SETTINGS = Settings.local(cluster="shop", bootstrap="tokens", raft={"dead_after"
 """Joining machines override `bootstrap`. Here, it makes the simulator mask random TLS bytes."""
 
 
-async def found(cluster: Cluster) -> None:
+async def bootstrap_cluster(cluster: Cluster) -> None:
     """Bootstrap the cluster on machine 0."""
     cluster.start(0, **FIRST_NODE)
     await cluster.wait_until(lambda: is_ready(cluster, 0), 10.0, "the first node was ready")
@@ -72,9 +72,9 @@ async def join(cluster: Cluster, number: int, service: str = "", **settings: Any
     return token
 
 
-async def form(cluster: Cluster, *numbers: int) -> None:
+async def form_cluster(cluster: Cluster, *numbers: int) -> None:
     """Bootstrap a cluster on machine 0 and join the given machines to it."""
-    await found(cluster)
+    await bootstrap_cluster(cluster)
     for number in numbers:
         await join(cluster, number)
 
@@ -88,7 +88,7 @@ def states(cluster: Cluster, seen_by: int) -> dict[str, str]:
     return {member.name: member.state.name for member in cluster[seen_by].members()}
 
 
-async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> str:
+async def request_admission(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> str:
     """Request admission as a new machine, and return the rejection reason ("" if admitted)."""
     runtime = replace(
         cluster[0]._kernel.runtime,
@@ -109,7 +109,7 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(admission, "REMOVE_AFTER", 3.0)
 
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         used = [await join(cluster, number) for number in (1, 2)]
         await cluster.ready()
         await cluster[2].config.set("limits", 1)
@@ -128,13 +128,13 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
         expired = await cluster[2].auth.cluster.create_join_token(ttl=1.0)
         double = await cluster[2].auth.cluster.create_join_token(uses=2)
         await cluster.sleep(2.0)
-        assert [await ask(cluster, token) for token in used] == ["token_used"] * 2
-        assert await ask(cluster, expired) == "token_expired"
+        assert [await request_admission(cluster, token) for token in used] == ["token_used"] * 2
+        assert await request_admission(cluster, expired) == "token_expired"
         parts = parse_token(double)
         guessed = replace(parts, secret=b"g" * 16)
-        assert await ask(cluster, str(guessed)) == "token_unknown"
+        assert await request_admission(cluster, str(guessed)) == "token_unknown"
         foreign = replace(parts, key=b"k" * 32)
-        assert await ask(cluster, str(foreign)) == "unauthenticated"
+        assert await request_admission(cluster, str(foreign)) == "unauthenticated"
         # A machine without a data directory loses its key when it stops.
         await join(cluster, 3, data_dir=None)
         await cluster.stop(3)
@@ -144,15 +144,15 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
             "n3 was forgotten",
         )
         # A machine that gets no response retries its request, though here with a different key.
-        assert await ask(cluster, double) == ""
-        assert await ask(cluster, double) == "identity"
+        assert await request_admission(cluster, double) == ""
+        assert await request_admission(cluster, double) == "identity"
 
     run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
 
 
 def test_a_join_token_that_could_admit_no_machine_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         create = cluster[0].auth.cluster.create_join_token
         for ttl in (0.0, inf):
             with pytest.raises(ValueError, match="ttl must be"):
@@ -175,7 +175,7 @@ async def has_three_voters(cluster: Cluster) -> None:
 
 def test_a_revoked_leader_is_permanently_locked_out_of_every_node() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2, 3)
+        await form_cluster(cluster, 1, 2, 3)
         await cluster.ready()
         await has_three_voters(cluster)
         number = cluster.leader()
@@ -210,22 +210,22 @@ def test_a_revoked_leader_is_permanently_locked_out_of_every_node() -> None:
 
 def test_concurrent_requests_cannot_revoke_a_majority() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await has_three_voters(cluster)
-        refused: list[str] = []
+        rejected: list[str] = []
 
         async def revoke(name: str) -> None:
             try:
                 await cluster[1].auth.cluster.revoke_member(name)
             except UnavailableError as error:
-                refused.append(str(error))
+                rejected.append(str(error))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(revoke, "n0")
             nursery.start_soon(revoke, "n2")
 
-        assert len(refused) == 1
-        assert "majority" in refused[0]
+        assert len(rejected) == 1
+        assert "majority" in rejected[0]
         await cluster[1].config.set("limits", 1, timeout=10.0)
 
     run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
@@ -235,23 +235,23 @@ def test_a_machine_that_lost_its_admission_response_joins_after_its_token_expire
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         await join(cluster, 1)
         token, disk = await cluster[0].auth.cluster.create_join_token(), MemoryDisk()
-        answered = credentials.request_admission
+        original = credentials.request_admission
 
-        async def unanswered(*args: Any) -> None:
-            await answered(*args)
+        async def drop_response(*args: Any) -> None:
+            await original(*args)
             raise UnavailableError("no response")
 
-        monkeypatch.setattr(credentials, "request_admission", unanswered)
-        assert await ask(cluster, token, disk) == "deadline"
+        monkeypatch.setattr(credentials, "request_admission", drop_response)
+        assert await request_admission(cluster, token, disk) == "deadline"
         monkeypatch.undo()
         disk.kill()
         await cluster[0].auth.cluster.revoke_member("n1")
 
-        assert await ask(cluster, token) == "token_unknown"
-        assert await ask(cluster, token, disk) == ""
+        assert await request_admission(cluster, token) == "token_unknown"
+        assert await request_admission(cluster, token, disk) == ""
 
     run_cluster(scenario, 2, seed=12, first=0, settings=SETTINGS)
 
@@ -267,7 +267,7 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
 
     async def scenario(cluster: Cluster) -> None:
         nonlocal is_full
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         monkeypatch.setattr(admission, "write_small", write)
         is_full = True
         await cluster[0].auth.cluster.rotate_keys()
@@ -283,7 +283,7 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
 
 def test_a_machine_gets_a_rotated_key_before_it_has_replicated_the_log() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         token = await cluster[0].auth.cluster.create_join_token()
         cluster.start(1, seeds=(), bootstrap="seeds", join_token=token)
         await cluster.machines[1].opened.wait()
@@ -300,7 +300,7 @@ def test_a_machine_gets_a_rotated_key_before_it_has_replicated_the_log() -> None
 
 def test_a_learner_partitioned_from_the_leader_gets_the_new_key() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await cluster.ready()
         cluster.partition([0], [2])
         await cluster[0].auth.cluster.rotate_keys()
@@ -318,7 +318,7 @@ def test_a_learner_partitioned_from_the_leader_gets_the_new_key() -> None:
 
 def test_invalid_keys_from_a_faulty_member_do_not_stop_the_requesting_machine() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await cluster.ready()
         faulty = cluster[1]._kernel.admission
         assert faulty is not None
@@ -340,7 +340,7 @@ def test_invalid_keys_from_a_faulty_member_do_not_stop_the_requesting_machine() 
 
 def test_a_rejection_by_a_partitioned_member_is_not_permanent() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await has_three_voters(cluster)
         cluster.partition([2], [0, 1, 3])
         await cluster.sleep(3.0)
@@ -360,14 +360,14 @@ def test_a_rejection_by_a_partitioned_member_is_not_permanent() -> None:
 
 def test_an_unknown_machine_with_an_expired_token_cannot_flood_the_log() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         token = await cluster[0].auth.cluster.create_join_token(ttl=1.0)
         await cluster.sleep(2.0)
         group = cluster[0]._kernel.log.group
         assert isinstance(group, MemberGroup)
         before = group.machines.applied
 
-        assert [await ask(cluster, token) for _ in range(5)] == ["token_expired"] * 5
+        assert [await request_admission(cluster, token) for _ in range(5)] == ["token_expired"] * 5
         assert group.machines.applied <= before + 1
 
     run_cluster(scenario, 1, seed=1, first=0, settings=SETTINGS)
@@ -375,7 +375,7 @@ def test_an_unknown_machine_with_an_expired_token_cannot_flood_the_log() -> None
 
 def test_a_machine_rejoins_after_the_members_and_the_key_have_changed() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await cluster.ready()
         await has_three_voters(cluster)
         cluster.crash(2)
@@ -412,7 +412,7 @@ def test_no_call_fails_during_key_rotation_joins_and_revocations() -> None:
     work, calls, stop = Work(0, 1, 2), Calls(), trio.Event()
 
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await work.wait_until_known(cluster)
         async with trio.open_nursery() as nursery:
             make = partial(calls.make, cluster, lambda: (0, 1, 2), rate=100, until=stop)
@@ -489,14 +489,14 @@ def test_secrets_stay_readable_across_key_rotations(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("microos._cluster.admission.keys.KEYS_MAX", 2)
 
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await cluster.ready()
         config = cluster[1].config
         await config.set("db", {"password": "p", "port": 1})
         await config.set("db.password", "hidden", secret=True)
         saved, first = await cluster[0].backup(), cluster[2].auth.cluster.secret()
 
-        def is_sealed_again() -> bool:
+        def is_reencrypted() -> bool:
             ring = cluster[0]._kernel.keyring
             assert ring is not None
             sealed = cluster[0].config.read("db.password", secrets="encrypted").value
@@ -506,7 +506,7 @@ def test_secrets_stay_readable_across_key_rotations(monkeypatch: pytest.MonkeyPa
         for _ in range(2):
             before = cluster[2].auth.cluster.secret()
             await cluster[2].auth.cluster.rotate_keys()
-            await cluster.wait_until(is_sealed_again, 10.0, "the value was re-encrypted")
+            await cluster.wait_until(is_reencrypted, 10.0, "the value was re-encrypted")
             assert [node.config.get("db.password") for node in cluster.nodes] == ["hidden"] * 3
             assert cluster[2].auth.cluster.secret() != before
         with pytest.raises(RejectedError, match="the backup cannot be restored"):
@@ -530,7 +530,7 @@ def test_no_secret_is_lost_in_many_concurrent_key_rotations(
     monkeypatch.setattr("microos._cluster.admission.keys.KEYS_MAX", 2)
 
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await cluster.ready()
         paths = [f"db{number}.password" for number in range(10)]
         for path in paths:
@@ -547,27 +547,27 @@ def test_no_secret_is_lost_in_many_concurrent_key_rotations(
 
 def test_revoking_a_machine_releases_its_locks_immediately() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2, 3)
+        await form_cluster(cluster, 1, 2, 3)
         await cluster.ready()
         await has_three_voters(cluster)
-        thief = next(n for n in range(4) if n != cluster.leader())
-        others = [n for n in range(4) if n != thief]
+        attacker = next(n for n in range(4) if n != cluster.leader())
+        others = [n for n in range(4) if n != attacker]
         async with trio.open_nursery() as nursery:
 
             async def hold() -> None:
                 with suppress(MicroosError):
-                    async with cluster[thief].sync.lock("ledger", ttl=60.0):
+                    async with cluster[attacker].sync.lock("ledger", ttl=60.0):
                         await trio.sleep_forever()
 
             nursery.start_soon(hold)
             await cluster.sleep(2.0)
-            await cluster[others[0]].auth.cluster.revoke_member(f"n{thief}")
+            await cluster[others[0]].auth.cluster.revoke_member(f"n{attacker}")
             begun = cluster.now
             async with cluster[others[1]].sync.lock("ledger", wait=2.0):
                 assert cluster.now < begun + 2.0
             await cluster.wait_until(
                 lambda: all(
-                    cluster[thief].id not in {m.node_id for m in cluster[n].kv._ring().members}
+                    cluster[attacker].id not in {m.node_id for m in cluster[n].kv._ring().members}
                     for n in others
                 ),
                 20.0,
@@ -580,7 +580,7 @@ def test_revoking_a_machine_releases_its_locks_immediately() -> None:
 
 def test_revoking_a_machine_revokes_its_join_tokens() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2, 3)
+        await form_cluster(cluster, 1, 2, 3)
         await has_three_voters(cluster)
         assert cluster.leader() == 0
 
@@ -606,7 +606,7 @@ def test_revoking_a_machine_revokes_its_join_tokens() -> None:
 
 def test_a_machine_with_a_second_id_is_revoked_by_name() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await has_three_voters(cluster)
         cluster.crash(2, power=False)
         memory_disk = cluster.machines[2].memory_disk
@@ -629,7 +629,7 @@ def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
     recorded: list[bytes] = []
 
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         token = await cluster[0].auth.cluster.create_join_token(uses=2)
         deliver = cluster.rules.delivered
 
@@ -639,7 +639,7 @@ def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
             deliver(kind, sender, receiver, data)
 
         monkeypatch.setattr(cluster.rules, "delivered", record)
-        assert await ask(cluster, token) == ""
+        assert await request_admission(cluster, token) == ""
         monkeypatch.undo()
 
         stream = await cluster.outside_host().dial(parse_address(cluster[0].address))
@@ -660,7 +660,7 @@ def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_certificate_is_invalidated_with_its_signing_key() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await found(cluster)
+        await bootstrap_cluster(cluster)
         await join(cluster, 1)
         members = cluster[0]._kernel.admission
         assert members is not None
@@ -681,14 +681,14 @@ def test_a_certificate_is_invalidated_with_its_signing_key() -> None:
 
 
 async def dial_as(
-    cluster: Cluster, node: str, thief: int, flags: int = 0, *, traffic: Keyring | None = None
+    cluster: Cluster, node: str, attacker: int, flags: int = 0, *, traffic: Keyring | None = None
 ) -> HandshakeConnection:
     """Connect to n1 under the given node ID, using a member's keys.
 
     Args:
         traffic: Traffic keys to use instead of the member's. The first signs the certificate.
     """
-    members = cluster[thief]._kernel.admission
+    members = cluster[attacker]._kernel.admission
     assert members is not None
     tls = TlsContext(
         traffic or members.keys.traffic,
@@ -711,7 +711,7 @@ def test_members_may_forward_commands_for_an_observer_that_cannot_create_its_log
     monkeypatch.setattr(client, "LOG_RETRY", 1.0)
 
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2, 3)
+        await form_cluster(cluster, 1, 2, 3)
         await cluster.ready()
         roles = {node.statistics().role: node for node in cluster.nodes}
         observer = roles["observer"]
@@ -735,10 +735,10 @@ def test_members_may_forward_commands_for_an_observer_that_cannot_create_its_log
 
 def test_no_member_can_impersonate_another() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await form(cluster, 1, 2)
+        await form_cluster(cluster, 1, 2)
         await join(cluster, 3, "orders")
         await cluster.ready()
-        honest, thief = cluster[0]._kernel, cluster[2]._kernel
+        honest, attacker = cluster[0]._kernel, cluster[2]._kernel
         counters = cluster[1]._kernel.runtime.counters
 
         # Links: present a certificate with another member's ID, and then a CLI certificate.
@@ -753,38 +753,38 @@ def test_no_member_can_impersonate_another() -> None:
         # Gossip: announce another member's state, with the attacker's own proof or a stale one.
         me = honest.members.gossip.core._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
-        assert thief.admission is not None
-        signed = replace(alive, signature=thief.admission.keys.sign(signed_part(alive)))
+        assert attacker.admission is not None
+        signed = replace(alive, signature=attacker.admission.keys.sign(signed_part(alive)))
         leave = encode(RingAdvert(participate=False, departure="leave"))
         state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.signature)
         to = parse_address(cluster[1].address)
-        thief.members.gossip._send(pack([encode(alive), encode(signed), encode(state)]), to)
+        attacker.members.gossip._send(pack([encode(alive), encode(signed), encode(state)]), to)
         await cluster.sleep(1.0)
         assert counters["admission.forged"] == 3
         assert {m.address.port for m in cluster[1].members()} == {PORT}
 
         # Locks: submit a command in another member's session.
         leader = cluster[cluster.leader()]
-        assert leader.id != thief.node_id
+        assert leader.id != attacker.node_id
         await cluster[2].config.set("limits", 1)
         async with cluster[1].sync.lock("ledger", ttl=30.0) as lease:
-            assert isinstance(thief.log.group, MemberGroup)
-            sessions = thief.log.group.machines.sessions().items()
-            own = next(id for id, info in sessions if info.node_id == thief.node_id)
+            assert isinstance(attacker.log.group, MemberGroup)
+            sessions = attacker.log.group.machines.sessions().items()
+            own = next(id for id, info in sessions if info.node_id == attacker.node_id)
             others = [id for id, info in sessions if info.node_id == cluster[1].id]
             commands = [
                 encode(LogCommand(0, id, 1000 + number, 0, encode(CloseSession(other))))
                 for other in others
                 for number, id in enumerate((own, other))
             ]
-            thief.log.group.consensus.raft.propose(commands, thief.runtime.clock.now())
-            thief.log.group.consensus._schedule_turn()
+            attacker.log.group.consensus.raft.propose(commands, attacker.runtime.clock.now())
+            attacker.log.group.consensus._schedule_turn()
             await cluster.sleep(1.0)
             counted = leader.statistics().counters["raft.foreign_sessions"]
             assert counted == len(commands) > 0
-            deadline = thief.runtime.clock.now() + 1.0
+            deadline = attacker.runtime.clock.now() + 1.0
             with pytest.raises(RejectedError, match="belongs to another node's session"):
-                await thief.calls.attempt(NodeId(leader.id), SUBMIT, commands[0], deadline)
+                await attacker.calls.attempt(NodeId(leader.id), SUBMIT, commands[0], deadline)
             lease.check()
 
         # Services: n3's join token only permits `orders`.
@@ -797,8 +797,8 @@ def test_no_member_can_impersonate_another() -> None:
         assert cluster[3].discovery.services() == ("bank", "orders")
         assert cluster[1].discovery.services() == ("orders",)
 
-        refused = (await cluster[1].monitor.denials()).denials
-        assert {(refusal.resource, refusal.source) for refusal in refused} == {
+        rejected = (await cluster[1].monitor.denials()).denials
+        assert {(rejection.resource, rejection.source) for rejection in rejected} == {
             ("cluster.announce", "n0"),
             ("cluster.session", "n2"),
             ("cluster.announce/bank", "n3"),

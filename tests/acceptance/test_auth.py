@@ -475,7 +475,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         await a.auth.policy.set_mode("enforce")
         await a.auth.policy.allow("*")
         await cluster.sleep(0.5)
-        answered = set()
+        responded = set()
         for endpoint in (
             f"{service}.{name}"
             for service in a.discovery.services()
@@ -487,8 +487,8 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
             (reason,) = await reasons(partial(a.call, remote, *arguments))
             assert reason in ("", "unauthenticated")
             if not reason:
-                answered.add(endpoint)
-        assert answered == {"s0.status", "s1.status", "s2.status"}
+                responded.add(endpoint)
+        assert responded == {"s0.status", "s1.status", "s2.status"}
         assert await a.call(microos.remote("microos.health", returns=str)) == ""
 
     run_cluster(
@@ -619,14 +619,14 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
             files = member.memory_disk.seen()
             assert any(name.endswith(".snap") for name in files)
             places.update({f"{member.name} {name}": data for name, data in files.items()})
-        answers = (
+        responses = (
             a.auth.accounts.list(),
             a.auth.audit(),
             a.auth.policy.rules(),
             a.statistics(),
             login,
         )
-        places["responses"] = repr(answers).encode()
+        places["responses"] = repr(responses).encode()
         places["log lines"] = "\n".join(
             f"{note.what!r} {record_of(note.source, note.what)}" for note in cluster.notes
         ).encode()

@@ -77,12 +77,12 @@ def test_leases_and_conditional_writes_survive(role: str, peer: str, how: Breaka
             # The link breaks during the first round, and is reset after 15 s of silence.
             cluster.sim.after(3_000_000, partial(cluster.break_link, number, target, how))
             for _ in range(10):
-                began = cluster.now
+                started = cluster.now
                 async with trio.open_nursery() as nursery:
                     for key in KEYS:
                         nursery.start_soon(count, node, key)
                         nursery.start_soon(count, other, key)
-                assert cluster.now - began < 2.0
+                assert cluster.now - started < 2.0
                 await cluster.sleep(2.0)
         async with other.sync.lock("ledger", wait=2.0):
             pass

@@ -171,7 +171,7 @@ def test_a_client_does_not_need_to_reach_the_leader(seed: int) -> None:
     run_cluster(scenario, 6, seed=seed, first=5)
 
 
-def absurd(
+def malformed_messages(
     kind: str, group: MemberGroup, cluster: bytes
 ) -> Iterator[FeedSnapshotChunk | FeedEntries]:
     """Yield the malformed messages that a faulty member sends to a client."""
@@ -204,7 +204,10 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
         if faulty:
             return normal(self, group, position, leader)
         faulty.append(kind)
-        return ((message, position) for message in absurd(kind, group, self._local.cluster_id))
+        return (
+            (message, position)
+            for message in malformed_messages(kind, group, self._local.cluster_id)
+        )
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -218,31 +221,31 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
     assert faulty
 
 
-def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
+def record_snapshots(monkeypatch: pytest.MonkeyPatch, snapshots: list[Index]) -> None:
     """Record the log index of every snapshot that is taken for clients."""
 
     class Snapshot(streamer._SharedSnapshot):
         def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
             super().__init__(machines, members_only)
-            copies.append(self.index)
+            snapshots.append(self.index)
 
     monkeypatch.setattr(streamer, "_SharedSnapshot", Snapshot)
 
 
 def test_client_feeds_share_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    copies: list[Index] = []
+    snapshots: list[Index] = []
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for number in range(20):  # Enough to overflow the stream's buffer.
             await cluster[0].config.set(f"document-{number}", "x" * 100_000)
-        record_copies(monkeypatch, copies)
+        record_snapshots(monkeypatch, snapshots)
         async with trio.open_nursery() as nursery:
             for number in range(1, 9):
                 nursery.start_soon(start_client, cluster, number)
 
     run_cluster(scenario, 9, seed=40, seeds=1, first=1)
-    assert len(copies) == 1
+    assert len(snapshots) == 1
 
 
 def test_a_client_with_seeds_of_two_clusters_belongs_to_one_and_mixes_none() -> None:
@@ -332,12 +335,12 @@ def test_a_client_keeps_up_with_large_events_without_snapshots(
 ) -> None:
     settings = microos.Settings.local()
     settings = settings.replace(raft={"snapshot_after_bytes": 1 << 20, "trailing_bytes": 3 << 20})
-    copies: list[Index] = []
+    snapshots: list[Index] = []
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         client = await start_client(cluster, 1)
-        record_copies(monkeypatch, copies)
+        record_snapshots(monkeypatch, snapshots)
         topic = cluster[0].event.topic("photo.taken")
         for _ in range(40):
             await topic.publish(bytes(200_000))
@@ -345,7 +348,7 @@ def test_a_client_keeps_up_with_large_events_without_snapshots(
         await cluster.wait_until(lambda: client.config.get("count") == 1, 5.0)
 
     run_cluster(scenario, 2, seed=44, first=1, seeds=1, settings=settings)
-    assert copies == []
+    assert snapshots == []
 
 
 def test_clients_follow_members_and_no_other_clients() -> None:
@@ -385,14 +388,14 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         def states(number: int) -> dict[str, MemberState]:
             return {member.node_id: member.state for member in cluster[number].members()}
 
-        wanted = {
+        expected = {
             stopped.id: MemberState.LEFT,
             crashed.id: MemberState.DEAD,
             client.id: MemberState.LEFT,
             dead_client.id: MemberState.DEAD,
         }
         for number in (0, 3):
-            await cluster.wait_until(lambda n=number: states(n).items() >= wanted.items(), 30.0)  # type: ignore[misc]
+            await cluster.wait_until(lambda n=number: states(n).items() >= expected.items(), 30.0)  # type: ignore[misc]
             listed = {member.node_id for member in listed_members(cluster[number].members())}
             assert {stopped.id, crashed.id} <= listed
             assert not {client.id, dead_client.id} & listed
@@ -414,9 +417,11 @@ def test_a_package_loads_no_other_package(package: str) -> None:
         f"import importlib, sys; importlib.import_module('microos.{package}._{main}')\n"
         "print(*{name.split('.')[1] for name in sys.modules if name.startswith('microos.')})"
     )
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
 
-    loaded = set(ended.stdout.split()) & set(PACKAGES)
+    loaded = set(result.stdout.split()) & set(PACKAGES)
 
     assert loaded == {package} | USED_BY.get(package, set())
     assert importlib.import_module(f"microos.{package}").__doc__
@@ -429,10 +434,12 @@ def test_logs_and_metrics_need_no_node() -> None:
         "print(*{name.split('.')[1] for name in sys.modules if name.startswith('microos.')})\n"
         "assert 'trio' not in sys.modules"
     )
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
 
     needed = "_base _telemetry errors log metrics settings"
-    assert set(ended.stdout.split()) == set(needed.split())
+    assert set(result.stdout.split()) == set(needed.split())
 
 
 def test_a_node_starts_only_the_components_that_are_used() -> None:

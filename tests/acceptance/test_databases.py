@@ -64,12 +64,12 @@ async def known(cluster: Cluster, database: str, *nodes: int) -> None:
 
 
 def test_a_node_uses_two_databases_that_others_serve() -> None:
-    refusals: dict[str, MicroosError] = {}
+    rejections: dict[str, MicroosError] = {}
 
     @middleware("handler")
-    async def refuse(call: HandlerCall, proceed: Proceed) -> Any:
-        if call.endpoint in refusals:
-            raise refusals[call.endpoint]
+    async def reject(call: HandlerCall, proceed: Proceed) -> Any:
+        if call.endpoint in rejections:
+            raise rejections[call.endpoint]
         return await proceed(call)
 
     async def scenario(cluster: Cluster) -> None:
@@ -109,11 +109,11 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
             assert len(traces.traces) == 4
 
         for error in (OverloadedError("too many calls"), UnauthorizedError("not allowed")):
-            refusals["db.foo.count"] = error
+            rejections["db.foo.count"] = error
             with pytest.raises(type(error), match=str(error)):
                 await cluster[3].db.table("orders", Order, database="foo").count()
 
-    run_cluster(scenario, 4, seed=1, middleware=[refuse])
+    run_cluster(scenario, 4, seed=1, middleware=[reject])
 
 
 def test_concurrent_updates_from_fifty_tasks_on_all_nodes_are_not_lost() -> None:
@@ -225,20 +225,20 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
 def test_another_database_with_the_same_name_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        refused: list[str] = []
+        rejected: list[str] = []
 
         async def serve(number: int) -> None:
             try:
                 await cluster[number].db.serve("foo", "sqlite://")
             except ConflictError as error:
-                refused.append(str(error))
+                rejected.append(str(error))
 
         async with trio.open_nursery() as nursery:
             for number in range(3):
                 nursery.start_soon(serve, number)
         ((serving,),) = [{s.node for s in node.db.all()} for node in cluster.nodes[:1]]
-        assert len(refused) == 2
-        assert all(f"than on node {serving!r}" in text for text in refused)
+        assert len(rejected) == 2
+        assert all(f"than on node {serving!r}" in text for text in rejected)
         first = int(serving[1:])
         other = (first + 1) % 3
 
@@ -271,9 +271,9 @@ def test_a_password_is_rotated_without_a_restart_and_never_revealed(server: Serv
         await orders.create("o", Order("ann", 1))
 
         server.password = "second"
-        with pytest.raises(RejectedError, match=r"database 'bar': wrong password in") as refused:
+        with pytest.raises(RejectedError, match=r"database 'bar': wrong password in") as rejected:
             await orders.read("o")
-        assert "pw" not in str(refused.value)
+        assert "pw" not in str(rejected.value)
         await known_critical(cluster)
         await cluster[1].config.set("db.bar.password", "second", secret=True)
         await known(cluster, "bar", 0)

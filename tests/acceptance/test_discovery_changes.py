@@ -267,13 +267,13 @@ def test_every_node_reports_endpoints_heartbeats_and_history() -> None:
             assert discovery.endpoints("orders", "0") == ("cancel",)
             assert discovery.endpoints("orders", limit=1, offset=1) == ("place",)
 
-            heard = discovery.heartbeats()
-            assert len(heard) == 4
-            assert (heard[-1].name, heard[-1].state) == ("n4", "dead")
-            on_its_way = 0.01  # Allow for network latency, in seconds.
-            assert heard[-1].time <= crashed[number] + on_its_way < heard[-2].time
-            assert discovery.heartbeats(after=heard[-1].time) == heard[:-1]
-            assert discovery.heartbeats(limit=2, offset=1) == heard[1:3]
+            received = discovery.heartbeats()
+            assert len(received) == 4
+            assert (received[-1].name, received[-1].state) == ("n4", "dead")
+            latency = 0.01  # Allow for network latency, in seconds.
+            assert received[-1].time <= crashed[number] + latency < received[-2].time
+            assert discovery.heartbeats(after=received[-1].time) == received[:-1]
+            assert discovery.heartbeats(limit=2, offset=1) == received[1:3]
 
             newest, *others = discovery.history("orders")
             assert (newest.kind, newest.name) == ("removed", "n4")

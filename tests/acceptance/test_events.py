@@ -164,9 +164,9 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
             assert (await anext(files)).value == bytes(1_000_000)
             async with d.event.topic("**").subscribe(since=0, metadata={"by": "ann"}) as of_ann:
                 assert (await anext(of_ann)).id == "i"
-            with pytest.raises(LimitError, match=r"file\.saved.* limit is 1048576") as refused:
+            with pytest.raises(LimitError, match=r"file\.saved.* limit is 1048576") as rejected:
                 await topic.publish(bytes(limits.EVENT_MAX + 1))
-            assert refused.value.reason == "size"
+            assert rejected.value.reason == "size"
         await a.event.topic("order.paid").publish('{"id": 2}', content_type="application/json")
         await cluster.wait_until(lambda: group.values == [Order(1), Order(2)], 1.0)
 
@@ -611,7 +611,7 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
 TAKE = microos.remote("shop.take", returns=None)
 
 
-def about(events: list[Event[Any]], topic: str, field: str = "node") -> list[Any]:
+def system_event_fields(events: list[Event[Any]], topic: str, field: str = "node") -> list[Any]:
     """Return the sorted values of `field` in all `microos.TOPIC` events."""
     return sorted(event.value[field] for event in events if event.topic == f"microos.{topic}")
 
@@ -682,18 +682,22 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
         await cluster.sleep(10.0)
         assert await cluster[caller].event.search("microos.**", limit=1000) == events
         names = [f"n{number}" for number in range(5)]
-        assert about(events, "member.joined") == sorted([*names, f"n{stopped}"])
-        assert about(events, "member.left") == [f"n{stopped}"]
-        assert about(events, "member.died") == sorted([f"n{dead}", f"n{leader}"])
-        assert about(events, "service.appeared") == sorted([*names, f"n{stopped}"] * 3)
-        assert about(events, "service.disappeared") == sorted(
+        assert system_event_fields(events, "member.joined") == sorted([*names, f"n{stopped}"])
+        assert system_event_fields(events, "member.left") == [f"n{stopped}"]
+        assert system_event_fields(events, "member.died") == sorted([f"n{dead}", f"n{leader}"])
+        assert system_event_fields(events, "service.appeared") == sorted(
+            [*names, f"n{stopped}"] * 3
+        )
+        assert system_event_fields(events, "service.disappeared") == sorted(
             [f"n{number}" for number in (stopped, dead, leader)] * 3
         )
-        assert about(events, "leader.changed") == sorted([f"n{leader}", f"n{cluster.leader()}"])
-        assert about(events, "lock.lost") == [f"n{dead}"]
-        assert about(events, "breaker.opened") == [f"n{ill}"]
-        assert about(events, "config.changed", "author") == [f"n{caller}"]
-        numbers = about(events, "ring.changed", "number")
+        assert system_event_fields(events, "leader.changed") == sorted(
+            [f"n{leader}", f"n{cluster.leader()}"]
+        )
+        assert system_event_fields(events, "lock.lost") == [f"n{dead}"]
+        assert system_event_fields(events, "breaker.opened") == [f"n{ill}"]
+        assert system_event_fields(events, "config.changed", "author") == [f"n{caller}"]
+        numbers = system_event_fields(events, "ring.changed", "number")
         assert numbers == [*range(1, len(numbers) + 1)]
         for group in (pager, ops):
             states = [run.value["health"] for run in group.runs if "health" in run.value]

@@ -69,7 +69,7 @@ def numbered(cluster: Cluster) -> dict[int, Any]:
     return {m.number: m.node for m in cluster.machines if m.running and m.node is not None}
 
 
-def copies(cluster: Cluster, key: str, name: str = "things") -> list[bytes | None]:
+def replicas(cluster: Cluster, key: str, name: str = "things") -> list[bytes | None]:
     """Return the stored entry for `key` on each of its running replica owners."""
     slot, full = slot_of(seed_of(name), key.encode()), name_of(name, key.encode())
     found = []
@@ -153,14 +153,14 @@ def test_read_after_two_crashes_returns_the_value_or_raises_no_quorum(seed: int)
         cluster.crash(second)
         rest = [m.number for m in cluster.machines if m.running]
 
-        refused: list[str] = []
+        rejected: list[str] = []
         for _ in range(5):
             for number in rest:
                 try:
                     assert await bucket(cluster, number).get("k", timeout=0.5) == 7
                 except NoQuorumError as error:
-                    refused.append(error.reason)
-        assert set(refused) == {"replicas"}
+                    rejected.append(error.reason)
+        assert set(rejected) == {"replicas"}
         things = bucket(cluster, rest[0], consistency="one")
         assert await things.get("k") == 7
 
@@ -315,7 +315,7 @@ def test_all_replicas_are_restored_after_a_crash(seed: int) -> None:
         def is_replicated() -> bool:
             return all(
                 len(found) == REPLICAS and all(entry is not None for entry in found)
-                for found in (copies(cluster, key) for key in keys)
+                for found in (replicas(cluster, key) for key in keys)
             )
 
         took = await cluster.wait_until(is_replicated, 60.0, "every key is fully replicated")
@@ -353,13 +353,13 @@ def test_value_expires_on_every_node_within_a_tick(ttl: float) -> None:
                         assert item.expires is not None
                         assert abs(begun + ttl - cluster.now - item.expires) < tick + latency
             await cluster.sleep(0.005)
-        assert all(entry is not None and is_tombstone(entry) for entry in copies(cluster, "k"))
+        assert all(entry is not None and is_tombstone(entry) for entry in replicas(cluster, "k"))
         assert not await bucket(cluster, 3).exists("k")
 
     run_cluster(scenario, seed=60)
 
 
-def check_copies(cluster: Cluster, keys: list[str], end: float, *, slack: float = 0.0) -> None:
+def check_replicas(cluster: Cluster, keys: list[str], end: float, *, slack: float = 0.0) -> None:
     """Assert that no node, owner or not, keeps a value past its expiry or drops it early."""
     tick = cluster.bounds.tick
     for key in keys:
@@ -400,13 +400,13 @@ def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
         cluster.heal()
         cluster.start(5)
         while cluster.now < begun + ttl + 1.0:
-            check_copies(cluster, keys, begun + ttl, slack=slack)
+            check_replicas(cluster, keys, begun + ttl, slack=slack)
             await cluster.sleep(0.05)
             if begun + ttl - 2.0 < cluster.now < begun + ttl - 1.0:
                 assert core_of(cluster, 5).ring.slots_of(core_of(cluster, 5).me)
                 assert await bucket(cluster, 4).get(keys[seed]) == seed
                 for key in keys:
-                    assert all(entry is not None for entry in copies(cluster, key))
+                    assert all(entry is not None for entry in replicas(cluster, key))
         for number in range(6):
             things = bucket(cluster, number, consistency="one")
             assert [await things.get(key) for key in keys] == [None] * len(keys)
@@ -444,7 +444,7 @@ def test_ttl_does_not_depend_on_wall_clocks() -> None:
         assert [await bucket(cluster, n).get("k", consistency="one") for n in range(3)] == [
             None
         ] * 3
-        assert all(entry is None or is_tombstone(entry) for entry in copies(cluster, "k"))
+        assert all(entry is None or is_tombstone(entry) for entry in replicas(cluster, "k"))
 
     run_cluster(scenario, 3, first=2, seeds=1, seed=64, settings=settings, within=2 * hour)
 
@@ -480,7 +480,7 @@ def test_replica_that_missed_a_delete_does_not_restore_the_value(away: float) ->
                 things = bucket(cluster, number, consistency=consistency)
                 assert [await things.get(keys[n]) for n in written] == [None] * len(written)
         for n in written:
-            found = copies(cluster, keys[n])
+            found = replicas(cluster, keys[n])
             assert len({version_of(entry) for entry in found}) == 1
             assert all(entry is not None and is_tombstone(entry) for entry in found)
 
@@ -562,7 +562,7 @@ def test_replicas_converge_to_the_highest_version_after_a_partition(duration: fl
         await cluster.sleep(30 * cluster.bounds.T)
 
         for key, found in written.items():
-            kept = {version_to_int(version_of(entry)) for entry in copies(cluster, key)}
+            kept = {version_to_int(version_of(entry)) for entry in replicas(cluster, key)}
             [highest] = kept
             # An unacknowledged write may have taken effect too.
             assert highest == max(found) or (highest > max(found) and highest in uncertain[key])

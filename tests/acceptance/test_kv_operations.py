@@ -11,7 +11,7 @@ import trio
 from microos._base import limits
 from microos.errors import ConflictError, MicroosError, NoQuorumError, UnavailableError
 from microos.kv._bucket import Bucket, Item
-from tests.acceptance.test_kv import bucket, copies, core_of, owners, ready, settings_with
+from tests.acceptance.test_kv import bucket, core_of, owners, ready, replicas, settings_with
 from tests.sim.checkers.linearizability import Step, first_impossible
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -200,20 +200,20 @@ def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
         await cluster.sleep(0.01)
         for name in names:
             await bucket(cluster, writer).put(name, 2)
-        assert len({*copies(cluster, key)}) == len({*copies(cluster, unread)}) == 2
+        assert len({*replicas(cluster, key)}) == len({*copies(cluster, unread)}) == 2
         cluster.heal()
         await cluster.wait_until(
             lambda: all(len(node.members()) == 5 for node in cluster.nodes), 10.0, "it is healed"
         )
 
-        assert len({*copies(cluster, key)}) == 2
+        assert len({*replicas(cluster, key)}) == 2
         assert await bucket(cluster, stale).get(key) == 2
         assert await bucket(cluster, stale).get_many([other]) == {other: 2}
-        assert len({*copies(cluster, key)}) == len({*copies(cluster, other)}) == 1
-        assert len({*copies(cluster, unread)}) == 2
+        assert len({*replicas(cluster, key)}) == len({*copies(cluster, other)}) == 1
+        assert len({*replicas(cluster, unread)}) == 2
 
         await cluster.wait_until(
-            lambda: len({*copies(cluster, unread)}) == 1, 30 * cluster.bounds.T, "it is repaired"
+            lambda: len({*replicas(cluster, unread)}) == 1, 30 * cluster.bounds.T, "it is repaired"
         )
 
     run_cluster(scenario, seed=110, settings=settings_with(kv={"compare_interval": 5.0}))

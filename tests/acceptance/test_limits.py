@@ -25,29 +25,29 @@ class Load:
     def __init__(self, cluster: Cluster, timeout: float = 1.0) -> None:
         self._cluster = cluster
         self._timeout = timeout
-        self.answered: list[float] = []
+        self.responses: list[float] = []
         """The arrival time of each response, in seconds of simulation time."""
-        self.refused: list[OverloadedError] = []
+        self.rejected: list[OverloadedError] = []
 
     async def run(self, rates: dict[int, float], seconds: float) -> float:
         """Call from each machine at its rate, and return the throughput in responses per second."""
-        before = len(self.answered)
+        before = len(self.responses)
         async with trio.open_nursery() as nursery:
             for caller, rate in rates.items():
                 for number in range(int(rate * seconds)):
                     nursery.start_soon(self._call, caller, number / rate)
-        return (len(self.answered) - before) / seconds
+        return (len(self.responses) - before) / seconds
 
     async def _call(self, caller: int, after: float) -> None:
         await self._cluster.sleep(after)
         try:
             await self._cluster[caller].call(USE, timeout=self._timeout)
         except OverloadedError as error:
-            self.refused.append(error)
+            self.rejected.append(error)
         except (UnavailableError, UncertainError):
             pass
         else:
-            self.answered.append(self._cluster.now)
+            self.responses.append(self._cluster.now)
 
 
 def api_on(
@@ -93,9 +93,9 @@ def test_calls_above_a_rate_limit_are_rejected_with_retry_after() -> None:
 
         await load.run({0: 300}, seconds=1.0)
 
-        assert 105 <= sum(time < begun + 1.0 for time in load.answered) <= 110
-        assert len(load.refused) == 300 - len(load.answered)
-        assert all(error.facts["retry_after"] for error in load.refused)
+        assert 105 <= sum(time < begun + 1.0 for time in load.responses) <= 110
+        assert len(load.rejected) == 300 - len(load.responses)
+        assert all(error.facts["retry_after"] for error in load.rejected)
 
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10))
 
@@ -108,11 +108,11 @@ def test_queued_calls_run_in_order_and_within_their_deadlines() -> None:
         await load.run({0: 1000}, seconds=0.1)
 
         # A burst of 10, then one every 10 ms until the deadlines expire.
-        assert 55 <= len(load.answered) <= 72
-        assert load.answered == sorted(load.answered)
-        assert load.answered[-1] - begun <= 0.62
+        assert 55 <= len(load.responses) <= 72
+        assert load.responses == sorted(load.responses)
+        assert load.responses[-1] - begun <= 0.62
         # The last few may just miss their deadline.
-        assert 97 <= len(load.refused) + len(load.answered) <= 100
+        assert 97 <= len(load.rejected) + len(load.responses) <= 100
 
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
 

@@ -159,7 +159,7 @@ def test_nodes_without_subscribers_receive_no_messages() -> None:
 
 
 def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() -> None:
-    heard: list[int] = []
+    received: list[int] = []
     service = Service("watcher")
 
     @service.on("slow", timeout=30.0)
@@ -168,7 +168,7 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
 
     @service.on("fast")
     async def hear(number: int) -> None:
-        heard.append(number)
+        received.append(number)
 
     async def scenario(cluster: Cluster) -> None:
         await wait_until_subscribed(cluster, 1)
@@ -176,7 +176,7 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
             await cluster[0].publish("slow", number)
         await cluster[0].publish("fast", 1)
         await cluster.sleep(1.0)
-        assert heard == [1]
+        assert received == [1]
         assert cluster[1]._kernel.calls.handlers.running == 1024
         await cluster.sleep(31.0)
         assert cluster[1]._kernel.calls.handlers.running == 0

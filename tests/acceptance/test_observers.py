@@ -19,7 +19,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 SETTINGS = microos.Settings.local().replace(raft={"voters": 3, "learners": 1, "dead_after": 8.0})
-COPIES = 4
+LOG_REPLICAS = 4
 """Three voters and one learner."""
 
 
@@ -28,8 +28,10 @@ def roles(cluster: Cluster) -> Counter[str]:
 
 
 async def settled(cluster: Cluster, observers: int) -> None:
-    wanted = {"leader": 1, "follower": COPIES - 1, "observer": observers}
-    await cluster.wait_until(lambda: dict(roles(cluster)) == wanted, 60.0, f"the roles {wanted}")
+    expected = {"leader": 1, "follower": LOG_REPLICAS - 1, "observer": observers}
+    await cluster.wait_until(
+        lambda: dict(roles(cluster)) == expected, 60.0, f"the roles {expected}"
+    )
 
 
 def test_every_node_of_a_large_cluster_can_do_everything() -> None:

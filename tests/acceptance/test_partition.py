@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from microos.errors import LeaseLostError, MicroosError
-from tests.acceptance.packages import SETTINGS, Uses, prepare, serve
+from tests.acceptance.packages import SETTINGS, PackageCheck, prepare, serve
 from tests.acceptance.test_kv import core_of, owners, ready
 from tests.acceptance.work import Work
 from tests.sim.scenario import Cluster, run_cluster
@@ -87,7 +87,7 @@ def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> Non
         # Until the leader steps down, writes may raise UncertainError.
         await cluster.wait_until(lambda: not has_leader(), 2 * cluster.bounds.E)
         uses = [
-            [Uses(cluster, machine, side, ("small", "large"), key) for machine in side]
+            [PackageCheck(cluster, machine, side, ("small", "large"), key) for machine in side]
             for side in (large, small)
         ]
         async with trio.open_nursery() as nursery:

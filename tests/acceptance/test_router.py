@@ -138,8 +138,8 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
             since = work.runs[0].begun + begin
             repeated = [r for r in work.runs if r.call.attempt > 1 and 0 <= r.begun - since < 9.0]
             assert len(repeated) <= RESERVE + share * (10 * RATE + 1)
-        (figures,) = cluster[0].router.statistics().endpoints
-        assert figures.retries == len(work.runs) - made > 0
+        (benchmark,) = cluster[0].router.statistics().endpoints
+        assert benchmark.retries == len(work.runs) - made > 0
         # Every retry went to an instance that hadn't been tried yet.
         for id in range(made):
             machines = [run.machine for run in work.runs_of(id)]
@@ -244,11 +244,11 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             try:
                 return await node.call(remote, id)
             except CircuitOpenError as error:
-                refused = error
+                rejected = error
             except UnavailableError as error:
                 return error.reason
-            assert (cluster.now, refused.reason) == (begun, "open")
-            return refused.facts["retry_after"]
+            assert (cluster.now, rejected.reason) == (begun, "open")
+            return rejected.facts["retry_after"]
 
         # A success resets the count of consecutive failures.
         work.declining[1] = fail_unavailable
@@ -349,10 +349,10 @@ def test_call_succeeds_when_all_instances_are_replaced_during_its_retries() -> N
         for id in range(100, 200):  # Successful calls earn the retry budget.
             await cluster[0].call(AGAIN, id)
         work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
-        answers: list[tuple[int, int]] = []
+        responses: list[tuple[int, int]] = []
 
         async def call() -> None:
-            answers.append(await cluster[0].call(AGAIN, 1, timeout=60.0))
+            responses.append(await cluster[0].call(AGAIN, 1, timeout=60.0))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(call)
@@ -360,10 +360,10 @@ def test_call_succeeds_when_all_instances_are_replaced_during_its_retries() -> N
             await cluster.wait_until(lambda: "n3" in names(cluster, 0), 10.0)
             await cluster.leave(1)
             await cluster.leave(2)
-            assert answers == []
+            assert responses == []
             del work.declining[3]
 
-        assert answers == [(3, 1)]
+        assert responses == [(3, 1)]
         assert {run.machine for run in work.runs_of(1)} == {1, 2, 3}
 
     run_cluster(scenario, 4, seed=7, first=3, services=work, middleware=[work.middleware])
@@ -424,10 +424,10 @@ def test_call_fails_fast_when_all_circuit_breakers_are_open() -> None:
             with pytest.raises(UnavailableError, match="nothing done"):
                 await cluster[0].call(ONCE, id)
         begun, ran = cluster.now, len(work.runs)
-        with pytest.raises(CircuitOpenError) as refused:
+        with pytest.raises(CircuitOpenError) as rejected:
             await cluster[0].call(ONCE, 15)
         assert (cluster.now, len(work.runs)) == (begun, ran)
-        after = refused.value.facts["retry_after"]
+        after = rejected.value.facts["retry_after"]
         assert isinstance(after, float)
         assert 0.0 < after <= 1.5
 

@@ -147,7 +147,7 @@ def test_calls_stay_in_their_zone_and_overflow_in_proportion_to_missing_capacity
 # Failure reports.
 
 
-async def calls_at_once(cluster: Cluster, caller: int, count: int, work: Work) -> Counter[int]:
+async def concurrent_calls(cluster: Cluster, caller: int, count: int, work: Work) -> Counter[int]:
     """Make concurrent calls, and return how many reached each machine."""
     first = 1_000_000  # Stay clear of the IDs that `Calls` uses.
     async with trio.open_nursery() as nursery:
@@ -170,7 +170,7 @@ def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int
                 nursery.start_soon(partial(calls.make, cluster, own, rate=50, until=stop))
             if reporters:
                 await cluster.wait_until(lambda: bool(cluster[2].router._reports._others), 2.0)
-            found = await calls_at_once(cluster, 2, 100, work)
+            found = await concurrent_calls(cluster, 2, 100, work)
             stop.set()
 
         assert found.total() == 100
@@ -194,7 +194,7 @@ def test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it()
             await cluster.wait_until(
                 lambda: any(health_of(member).failing for member in cluster[2].members()), 20.0
             )
-            found = await calls_at_once(cluster, 2, 200, work)
+            found = await concurrent_calls(cluster, 2, 200, work)
             stop.set()
 
         assert found[3] >= 0.7 * 200 / 5

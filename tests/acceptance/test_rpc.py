@@ -117,8 +117,8 @@ def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> Non
         for size in SIZES:
             body = bytes([size % 251]) * size
             for caller in (0, 2):
-                answers = [await cluster[caller].call(BACK, body) for _ in range(3)]
-                assert sorted(answers) == [("n0", body), ("n1", body), ("n2", body)]
+                responses = [await cluster[caller].call(BACK, body) for _ in range(3)]
+                assert sorted(responses) == [("n0", body), ("n1", body), ("n2", body)]
 
     cluster = run_cluster(scenario, 3, seed=1, first=0, services=mirror)
 
@@ -390,13 +390,13 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)
         cluster[0].router.apply("*", Policy(pick=RoundRobin()))
-        answers: dict[int, object] = {}
+        responses: dict[int, object] = {}
 
         async def call(remote: Any, id: int) -> None:
             try:
-                answers[id] = await cluster[0].call(remote, id, timeout=60.0)
+                responses[id] = await cluster[0].call(remote, id, timeout=60.0)
             except UncertainError as error:
-                answers[id] = error.reason
+                responses[id] = error.reason
 
         async with trio.open_nursery() as nursery:
             for id in range(4):
@@ -408,10 +408,10 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
             crashed = cluster.now
 
         for id in (2, 3):
-            assert answers[id] == ("connection_lost" if victim[id] == 1 else (2, id))
+            assert responses[id] == ("connection_lost" if victim[id] == 1 else (2, id))
             assert len(work.runs_of(id)) == 1
         for id in (0, 1):
-            assert answers[id] == (2, id)
+            assert responses[id] == (2, id)
         # A call to a vanished machine fails with its connection, not with gossip's verdict.
         assert cluster.now <= crashed + (IDLE_BEFORE_PROBE + PROBE_WAIT if silent else 0.0) + 1.0
 
@@ -445,10 +445,10 @@ def test_stopping_node_finishes_its_calls_and_declines_new_ones() -> None:
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)
         work.behavior[1] = take_two_seconds
-        answers = {}
+        responses = {}
 
         async def call(id: int) -> None:
-            answers[id] = await cluster[0].call(ONCE, id)
+            responses[id] = await cluster[0].call(ONCE, id)
 
         async with trio.open_nursery() as nursery:
             for id in range(8):
@@ -457,9 +457,9 @@ def test_stopping_node_finishes_its_calls_and_declines_new_ones() -> None:
             nursery.start_soon(cluster.stop, 1)
             for id in range(8, 100):
                 await call(id)
-        assert sorted(answers) == list(range(100))
-        assert {machine for machine, _ in answers.values()} == {1, 2}
-        assert {answers[id][0] for id in range(50, 100)} == {2}
+        assert sorted(responses) == list(range(100))
+        assert {machine for machine, _ in responses.values()} == {1, 2}
+        assert {responses[id][0] for id in range(50, 100)} == {2}
         assert all(len(work.runs_of(id)) == 1 for id in range(100))
 
     run_cluster(scenario, 4, seed=31, services=work)
@@ -563,10 +563,10 @@ def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
         await work.wait_until_known(cluster)
         for remote, arguments, error, reason in tries:
             begun = cluster.now
-            with pytest.raises(error) as refused:
+            with pytest.raises(error) as rejected:
                 await cluster[0].call(remote, *arguments)
-            assert type(refused.value) is error
-            assert refused.value.reason == reason
+            assert type(rejected.value) is error
+            assert rejected.value.reason == reason
             assert cluster.now - begun <= ROUND_TRIP_MAX
         assert work.runs == []
         assert await cluster[0].call(ONCE, 1) == (1, 1)

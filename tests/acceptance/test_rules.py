@@ -35,7 +35,7 @@ def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]], seed: int) -
     run_cluster(main, 2, seed=seed, settings=SETTINGS, services=lambda i: [Service(names[i])])
 
 
-async def refused(attempt: Awaitable[Any]) -> None:
+async def rejected(attempt: Awaitable[Any]) -> None:
     with pytest.raises(UnauthorizedError) as caught:
         await attempt
     assert caught.value.reason == "forbidden"
@@ -58,7 +58,7 @@ def test_running_watches_and_subscriptions_end_when_a_rule_denies_them() -> None
             ended: list[float] = []
 
             async def follow(states: AsyncIterator[Any]) -> None:
-                await refused(anext(states))
+                await rejected(anext(states))
                 ended.append(cluster.now)
 
             async with trio.open_nursery() as nursery:
@@ -85,12 +85,12 @@ def test_subscribers_ignore_messages_that_their_sender_may_not_publish() -> None
         await cluster.sleep(1.0)
         async with orders.subscribe("order.*") as messages:
             await cluster.sleep(1.0)
-            await refused(billing.publish("order.placed", "forged"))
-            await refused(billing.event.topic("order.placed").publish("forged"))
-            await refused(carts.put("ann", 1, publish={"order.placed": "forged"}))
+            await rejected(billing.publish("order.placed", "forged"))
+            await rejected(billing.event.topic("order.placed").publish("forged"))
+            await rejected(carts.put("ann", 1, publish={"order.placed": "forged"}))
 
             billing._kernel.access.guards_data = False  # This node skips the check.
-            await refused(carts.put("ann", 1, publish={"order.placed": "forged"}))
+            await rejected(carts.put("ann", 1, publish={"order.placed": "forged"}))
             assert await billing.publish("order.placed", "forged") == 1
             await cluster.sleep(1.0)
             await orders.publish("order.placed", "true")
@@ -140,7 +140,7 @@ def test_a_command_runs_with_the_permissions_of_its_account() -> None:
         await orders.auth.policy.set_mode("enforce")
         await cluster.sleep(1.0)
         carts = billing.kv.bucket("carts", int)
-        await refused(carts.get("ann"))
+        await rejected(carts.get("ann"))
 
         actor.set(Actor(identity))
 
@@ -183,9 +183,9 @@ def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it(
 
         async def call(endpoint: str) -> object:
             options: dict[str, Any] = {"idempotent": True, "timeout": 5.0, "only": None}
-            answer = billing._call_json(endpoint, (), **options)
-            assert not isinstance(answer, Stream)
-            return await answer
+            response = billing._call_json(endpoint, (), **options)
+            assert not isinstance(response, Stream)
+            return await response
 
         for endpoint in ("orders.cancel", "billing.read"):
             assert await call(endpoint) == b"null"

@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[2] / "microos"
 A, B = format_key(b"a" * 32), format_key(b"b" * 32)
 
 
-def sealed(*secrets: str) -> Settings:
+def encrypted(*secrets: str) -> Settings:
     return Settings.local(secret=",".join(secrets or (A,)))
 
 
@@ -111,29 +111,29 @@ def test_clusters_with_different_labels_or_keys_never_merge(
     work = Work(*range(6))
     cluster = run_cluster(scenario, 6, seed=7, first=0, services=work)
 
-    refused = {number: refusals(cluster, number) for number in range(6)}
-    assert all(refused[number] > 0 for number in (0, 3)), refused
+    rejected = {number: rejections(cluster, number) for number in range(6)}
+    assert all(rejected[number] > 0 for number in (0, 3)), rejected
     for number in range(6):
-        noted: dict[str, float] = {}
+        reported: dict[str, float] = {}
         for note in cluster.notes:
             if note.node == number and isinstance(note.what, ForeignTraffic):
-                before = noted.get(note.what.source.host, -FOREIGN_INTERVAL)
+                before = reported.get(note.what.source.host, -FOREIGN_INTERVAL)
                 # Allow a tenth of a second for clock drift.
                 assert note.at - before >= FOREIGN_INTERVAL - 0.1
-                noted[note.what.source.host] = note.at
+                reported[note.what.source.host] = note.at
     assert any(isinstance(note.what, ForeignTraffic) for note in cluster.notes)
 
 
-REFUSED = "wrong_cluster plain encrypted unauthenticated unknown_key forged"
+REJECTED = "wrong_cluster plain encrypted unauthenticated unknown_key forged"
 
 
-def refusals(cluster: Cluster, number: int) -> int:
+def rejections(cluster: Cluster, number: int) -> int:
     """Return the number of packets and connections that a node has rejected."""
     counters = cluster[number].statistics().counters
     return sum(
         counters.get(f"{way}.{what}", 0)
         for way in ("links", "datagrams")
-        for what in REFUSED.split()
+        for what in REJECTED.split()
     )
 
 
@@ -142,7 +142,7 @@ def refusals(cluster: Cluster, number: int) -> int:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.parametrize("secret", [A, None], ids=["sealed", "plain"])
+@pytest.mark.parametrize("secret", [A, None], ids=["encrypted", "plain"])
 def test_encrypted_traffic_reveals_no_names(secret: str | None) -> None:
     words = [b"very-secret-orders", b"limits-of-trade", b"nightly-ledger", b"shop-label"]
 
@@ -178,7 +178,7 @@ def test_run_with_a_secret_can_be_replayed() -> None:
         await cluster[0].config.set("limits", 1)
 
     def once() -> str:
-        return run_cluster(scenario, 3, seed=9, settings=sealed()).sim.trace_hash()
+        return run_cluster(scenario, 3, seed=9, settings=encrypted()).sim.trace_hash()
 
     assert once() == once()
 
@@ -198,7 +198,7 @@ def test_config_secrets_are_reencrypted_before_the_old_cluster_secret_is_removed
             assert cluster[0].config.get("db") == {"password": "hidden", "port": 1}
         assert cluster[0].config.read("db").version == 3
 
-    run_cluster(scenario, 1, seed=12, settings=sealed())
+    run_cluster(scenario, 1, seed=12, settings=encrypted())
 
 
 def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
@@ -226,10 +226,10 @@ def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
         assert counted["datagrams.forged"] == len(packets)
         assert counted["datagrams.unknown_key"] == len(packets)
         assert [m.state for m in node.members()] == [m.state for m in members]
-        noted = [n for n in cluster.notes if n.node == 0 and isinstance(n.what, ForeignTraffic)]
-        assert len(noted) == 1
+        reported = [n for n in cluster.notes if n.node == 0 and isinstance(n.what, ForeignTraffic)]
+        assert len(reported) == 1
 
-    run_cluster(scenario, 3, seed=10, settings=sealed())
+    run_cluster(scenario, 3, seed=10, settings=encrypted())
 
 
 @pytest.mark.sim
@@ -266,7 +266,7 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
         assert len(accepted) > 10
         assert replayed == []
 
-    run_cluster(scenario, 3, seed=13, settings=sealed())
+    run_cluster(scenario, 3, seed=13, settings=encrypted())
 
 
 @pytest.mark.sim
@@ -293,7 +293,7 @@ def test_replayed_connection_is_not_authenticated() -> None:
         assert counters["links.unauthenticated"] == 1
         assert {m.name for m in cluster[dialled].members()} == {"n0", "n1", "n2"}
 
-    run_cluster(scenario, 3, seed=11, settings=sealed())
+    run_cluster(scenario, 3, seed=11, settings=encrypted())
 
 
 @pytest.mark.sim
@@ -323,7 +323,7 @@ def test_keys_can_be_rotated_in_a_running_cluster() -> None:
             "MemberSuspected"
         ) == 0
 
-    run_cluster(scenario, 5, seed=12, first=3, settings=sealed(A))
+    run_cluster(scenario, 5, seed=12, first=3, settings=encrypted(A))
 
 
 # Defaults and settings.
@@ -369,10 +369,10 @@ def test_no_setting_disables_tls_verification() -> None:
 @pytest.mark.proc
 @pytest.mark.slow
 def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
-    ended = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
+    result = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
 
-    assert ended.returncode == 2
-    assert "requires a cluster secret; generate one with" in ended.stderr
+    assert result.returncode == 2
+    assert "requires a cluster secret; generate one with" in result.stderr
 
 
 @pytest.mark.proc
@@ -388,11 +388,11 @@ def test_node_without_key_is_rejected_and_rolling_restarts_rotate_keys(tmp_path:
         [a, *_] = nodes.all
         a.set("limits", 1)
 
-        refused = a.status()["counters"].get("links.plain", 0)
+        rejected = a.status()["counters"].get("links.plain", 0)
         plain = nodes.add("p", parse_address(a.address).port + 1, a.address)
         plain.start()
         eventually(
-            lambda: a.status()["counters"].get("links.plain", 0) > refused, "a has rejected p"
+            lambda: a.status()["counters"].get("links.plain", 0) > rejected, "a has rejected p"
         )
         assert plain.states() == {"p": "alive"}
         assert sorted(a.states()) == ["a", "b", "c"]

@@ -24,7 +24,7 @@ class Resource:
         self.highest = 0
         self.inside = 0
         self.writes: list[int] = []
-        self.refused = 0
+        self.rejected = 0
 
     def enter(self, token: int) -> None:
         self.inside += 1

@@ -172,10 +172,10 @@ class Calls:
     async def _call(self, cluster: Cluster, caller: int, id: int, timeout: float) -> None:
         begun = cluster.now
         try:
-            _, answered = await cluster[caller].call(AGAIN, id, timeout=timeout)
+            _, responded = await cluster[caller].call(AGAIN, id, timeout=timeout)
         except MicroosError as error:
             self.errors.append((begun, caller, error))
         else:
-            assert answered == id
+            assert responded == id
             self.begun.append(begun)
             self.took.append(cluster.now - begun)

@@ -95,10 +95,10 @@ async def test_a_leader_resigns_once_its_thread_has_returned(app: App) -> None:
 @pytest.mark.parametrize("how", ["gather", "wait_for", "task_group", "cancelled_by_application"])
 def test_an_asyncio_leader_resigns_once_its_threads_have_returned(how: str, new_loop: Any) -> None:
     billing, tasks, leases = Service("billing"), list[Any](), list[Lease]()
-    has_begun, may_return = threading.Event(), threading.Event()
+    has_started, may_return = threading.Event(), threading.Event()
 
     def step() -> None:
-        has_begun.set()
+        has_started.set()
         may_return.wait(PATIENCE)
 
     @billing.leader_task
@@ -128,7 +128,7 @@ def test_an_asyncio_leader_resigns_once_its_threads_have_returned(how: str, new_
     async def main() -> None:
         settings = SETTINGS.replace(**NO_EXPIRY)
         async with aio.open(billing, settings=settings, seeds=[hub.address], client=True):
-            await asyncio.to_thread(has_begun.wait, PATIENCE)
+            await asyncio.to_thread(has_started.wait, PATIENCE)
             if how == "cancelled_by_application":
                 tasks[0].cancel()
             campaigning = asyncio.create_task(asyncio.to_thread(campaign))

@@ -26,7 +26,9 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 @contextmanager
-def begin(name: str, *options: str, **environment: str) -> Iterator[subprocess.Popen[str]]:
+def running_example(
+    name: str, *options: str, **environment: str
+) -> Iterator[subprocess.Popen[str]]:
     """Run an example while the block runs, and kill it at the end of the block."""
     plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
     with subprocess.Popen(
@@ -106,7 +108,7 @@ def test_each_example_prints_the_expected_lines_and_exits() -> None:
 
 @pytest.mark.parametrize("name", ["trio_service.py", "shop.py"])
 def test_service_exits_with_status_0_on_sigterm(name: str) -> None:
-    with begin(name) as process:
+    with running_example(name) as process:
         assert process.stdout is not None
         assert "orders" in process.stdout.readline()
         process.send_signal(signal.SIGTERM)
@@ -116,9 +118,9 @@ def test_service_exits_with_status_0_on_sigterm(name: str) -> None:
 
 
 def test_repeated_order_in_a_shop_of_two_processes_is_sold_once() -> None:
-    with begin("shop.py", "--service", "stock") as first:
+    with running_example("shop.py", "--service", "stock") as first:
         address = address_of(first)
-        with begin(
+        with running_example(
             "shop.py", "--service", "orders", "--service", "payments", "--join", address
         ) as second:
             address_of(second)
@@ -151,7 +153,7 @@ def test_repeated_order_in_a_shop_of_two_processes_is_sold_once() -> None:
 
 def test_a_user_logs_in_to_a_web_application() -> None:
     port = free_port()
-    with begin("login.py", "--port", str(port)), requests.Session() as browser:
+    with running_example("login.py", "--port", str(port)), requests.Session() as browser:
 
         def page() -> requests.Response | None:
             with suppress(requests.ConnectionError):
@@ -163,9 +165,9 @@ def test_a_user_logs_in_to_a_web_application() -> None:
         value = re.search(r'name="form" value="([^"]+)"', form.text)
         assert value is not None, form.text
         fields = {"form": value[1], "username": "ann", "password": "correct horse"}
-        answer = browser.post(form.url, fields, timeout=TIMEOUT)
+        response = browser.post(form.url, fields, timeout=TIMEOUT)
 
-    assert answer.json() == "ann took a book"
+    assert response.json() == "ann took a book"
 
 
 def test_an_uninvolved_node_shows_why_an_order_failed(tmp_path: Path) -> None:
@@ -176,7 +178,7 @@ def test_an_uninvolved_node_shows_why_an_order_failed(tmp_path: Path) -> None:
         for service in ("orders", "payments", "stock"):
             options = ("--service", service, "--join", nodes.seeds[0])
             named = {"MICROOS_CLUSTER": nodes.cluster, "MICROOS_NAME": service}
-            processes[service] = shops.enter_context(begin("shop.py", *options, **named))
+            processes[service] = shops.enter_context(running_example("shop.py", *options, **named))
         eventually(lambda: len(node.services()) == 3, "all three services are registered")
 
         def call(endpoint: str, *arguments: object) -> object:
@@ -207,9 +209,11 @@ def test_an_uninvolved_node_shows_why_an_order_failed(tmp_path: Path) -> None:
 
         def succeeded() -> list[str]:
             lines = node.ask("logs", text="order placed")["lines"]
-            wanted = {line["trace"] for line in lines if line["fields"]["order"] == "o-9"}
+            expected = {line["trace"] for line in lines if line["fields"]["order"] == "o-9"}
             found = node.ask("traces", service="orders")["traces"]
-            return [each["id"] for each in found if each["id"] in wanted and not each.get("error")]
+            return [
+                each["id"] for each in found if each["id"] in expected and not each.get("error")
+            ]
 
         (placed,) = eventually(succeeded, "the trace is found")
         assert logged(placed, 3) == [
@@ -245,31 +249,31 @@ def test_an_uninvolved_node_shows_why_an_order_failed(tmp_path: Path) -> None:
 
 
 def test_three_processes_chat() -> None:
-    with begin("chat.py", "ann") as ann:
+    with running_example("chat.py", "ann") as ann:
         address = address_of(ann)
         with (
-            begin("chat.py", "bob", "--join", address) as bob,
-            begin("chat.py", "eve", "--join", address) as eve,
+            running_example("chat.py", "bob", "--join", address) as bob,
+            running_example("chat.py", "eve", "--join", address) as eve,
         ):
             address_of(bob), address_of(eve)
-            heard: list[str] = []
+            received: list[str] = []
 
-            def all_heard() -> bool:
+            def all_received() -> bool:
                 """Send a line, and return whether both other processes have received one."""
                 assert ann.stdin is not None
                 ann.stdin.write("good morning\n")
                 ann.stdin.flush()
-                return len(heard) == 2
+                return len(received) == 2
 
             def listen(process: subprocess.Popen[str]) -> None:
                 assert process.stdout is not None
-                heard.append(process.stdout.readline())
+                received.append(process.stdout.readline())
 
             for process in (bob, eve):
                 Thread(target=listen, args=(process,), daemon=True).start()
-            eventually(all_heard, "both others hear ann")
+            eventually(all_received, "both others hear ann")
 
-    assert heard == ["ann: good morning\n"] * 2
+    assert received == ["ann: good morning\n"] * 2
 
 
 def address_of(process: subprocess.Popen[str]) -> str:

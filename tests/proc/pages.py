@@ -92,10 +92,10 @@ class Page:
                 eventually(is_printed, f"{code}prints\n{expected}and not\n{output.getvalue()}")
 
     def _run_python(self, code: str) -> None:
-        is_program = "asyncio.run(" in code
-        if not is_program:
+        is_script = "asyncio.run(" in code
+        if not is_script:
             self._open_node()
-        flags = 0 if is_program else ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+        flags = 0 if is_script else ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
         compiled = compile(code, "page", "exec", flags, dont_inherit=True)
 
         async def run() -> None:
@@ -103,7 +103,7 @@ class Page:
             if inspect.iscoroutine(result):
                 await result
 
-        if is_program:
+        if is_script:
             exec(compiled, self._names)
         else:
             self._loop.run(asyncio.wait_for(run(), TIMEOUT))
@@ -125,12 +125,12 @@ class Page:
         """Run a shell command, retrying while the cluster isn't ready for it."""
         if line.startswith("pip "):
             return
-        verb = COMMAND.fullmatch(line)
+        operation = COMMAND.fullmatch(line)
         end = time.monotonic() + TIMEOUT
         if "microos keygen" not in line:
             self._open_node()
-        if verb is not None:
-            while isinstance(error := self._invoke(*verb.groups()), UnavailableError):
+        if operation is not None:
+            while isinstance(error := self._invoke(*operation.groups()), UnavailableError):
                 assert time.monotonic() < end, (line, error)
             assert error is None, (line, error)
         elif line.endswith("&"):

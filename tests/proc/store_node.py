@@ -38,8 +38,8 @@ async def main(name: str, bind: str, seeds: str, *kind: str) -> None:
         things = node.kv.bucket("things", int)
         write_line({"ready": name})
         async for line in trio.wrap_file(sys.stdin):
-            verb, *arguments = json.loads(line)
-            match verb:
+            operation, *arguments = json.loads(line)
+            match operation:
                 case "put":
                     write_line(await for_all(arguments[0], partial(put, things, arguments[0])))
                 case "get":
@@ -75,8 +75,8 @@ async def for_all(
     return found
 
 
-def write_line(answer: object) -> None:
-    print(json.dumps(answer), flush=True)
+def write_line(response: object) -> None:
+    print(json.dumps(response), flush=True)
 
 
 if __name__ == "__main__":

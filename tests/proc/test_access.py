@@ -56,7 +56,7 @@ def microos(
 
 
 def test_each_admin_operation_requires_its_scope(node: Process) -> None:
-    def is_refused(verb: str, token: str) -> bool:
+    def is_rejected(verb: str, token: str) -> bool:
         with ControlClient(node.address, cluster=CLUSTER, timeout=5.0, token=token) as client:
             with pytest.raises(RejectedError) as caught:
                 next(client.stream(verb, unknown=1))  # No operation accepts this argument.
@@ -76,16 +76,16 @@ def test_each_admin_operation_requires_its_scope(node: Process) -> None:
     for verb, operation in operations().items():
         scope = operation.scope
         if not scope:
-            assert not is_refused(verb, ""), verb
+            assert not is_rejected(verb, ""), verb
             continue
         if verb in ("members", "status", "doctor"):
-            assert not is_refused(verb, ""), verb
+            assert not is_rejected(verb, ""), verb
             continue
         allowed = {scope, "admin"} | ({"admin:read"} if scope.endswith(":read") else set())
-        assert is_refused(verb, ""), verb
-        assert is_refused(verb, tokens["other"]), verb
-        assert is_refused(verb, tokens["admin:read"]) == ("admin:read" not in allowed), verb
-        assert not any(is_refused(verb, tokens[each]) for each in allowed), verb
+        assert is_rejected(verb, ""), verb
+        assert is_rejected(verb, tokens["other"]), verb
+        assert is_rejected(verb, tokens["admin:read"]) == ("admin:read" not in allowed), verb
+        assert not any(is_rejected(verb, tokens[each]) for each in allowed), verb
 
     # A stream is terminated when its account loses access.
     with (

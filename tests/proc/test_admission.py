@@ -28,14 +28,14 @@ def microos(node: Process, *arguments: str) -> str:
     program = str(Path(sys.executable).parent / "microos")
 
     def run() -> str:
-        ended = subprocess.run(
+        result = subprocess.run(
             [program, *arguments, "--node", str(node.data), "--cluster", CLUSTER],
             text=True,
             capture_output=True,
             timeout=TIMEOUT,
             check=False,
         )
-        return ended.stdout.strip() if ended.returncode == 0 else ""
+        return result.stdout.strip() if result.returncode == 0 else ""
 
     return eventually(run, f"microos {' '.join(arguments)}")
 

@@ -39,11 +39,11 @@ def test_tokens_are_issued_and_revoked_after_the_leader_was_killed(tmp_path: Pat
             again = auth.issue("billing", secret)
             assert auth.verify(again.access_token).scopes == {"read", "write"}
 
-            def is_refused() -> bool:
+            def is_rejected() -> bool:
                 try:
                     auth.verify(token)
                 except UnauthorizedError:
                     return True
                 return False
 
-            eventually(is_refused, "the revoked token is rejected")
+            eventually(is_rejected, "the revoked token is rejected")

@@ -46,23 +46,23 @@ def test_all_invalid_settings_are_reported_together(tmp_path: Path) -> None:
         "[raft]\nheartbeat_interval = 0.2\nvoters = 4\n[gossip]\nporbe_interval=1\n"
     )
 
-    ended = run_node(
+    result = run_node(
         *("--settings", str(settings), "--bind", "nowhere"),
         environment={"MICROOS_SYNC__TTL": "soon"},
     )
 
-    assert ended.returncode == 2
+    assert result.returncode == 2
     for fault in ("raft.voters", "porbe_interval", "bind", "sync.ttl"):
-        assert fault in ended.stderr
-    assert "Traceback" not in ended.stderr
+        assert fault in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 def test_node_without_secret_does_not_bind_outside_loopback() -> None:
-    ended = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
+    result = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
 
-    assert ended.returncode == 2
-    assert "127.0.0.1" in ended.stderr
-    assert "Traceback" not in ended.stderr
+    assert result.returncode == 2
+    assert "127.0.0.1" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 def test_port_in_use_is_reported_in_one_line() -> None:
@@ -71,33 +71,33 @@ def test_port_in_use_is_reported_in_one_line() -> None:
         other.listen()
         address = f"127.0.0.1:{other.getsockname()[1]}"
 
-        ended = run_node("--bind", address)
+        result = run_node("--bind", address)
 
-    assert ended.returncode == 3
-    assert address in ended.stderr
-    assert len(ended.stderr.strip().splitlines()) == 1
+    assert result.returncode == 3
+    assert address in result.stderr
+    assert len(result.stderr.strip().splitlines()) == 1
 
 
 def test_data_directory_in_use_is_reported_in_one_line(single_node: Process) -> None:
-    ended = run_node(
+    result = run_node(
         *("--bind", "127.0.0.1:0", "--cluster", CLUSTER, "--data-dir", str(single_node.data)),
     )
 
-    assert ended.returncode == 1
-    assert str(single_node.data) in ended.stderr
-    assert len(ended.stderr.strip().splitlines()) == 1
+    assert result.returncode == 1
+    assert str(single_node.data) in result.stderr
+    assert len(result.stderr.strip().splitlines()) == 1
 
 
 def test_data_directory_of_another_cluster_is_rejected(nodes: Processes) -> None:
     node = nodes.form(1)[0]
     node.terminate()
 
-    ended = run_node("--bind", node.address, "--cluster", "other", "--data-dir", str(node.data))
+    result = run_node("--bind", node.address, "--cluster", "other", "--data-dir", str(node.data))
 
-    assert ended.returncode == 1
-    assert "other" in ended.stderr
-    assert CLUSTER in ended.stderr
-    assert len(ended.stderr.strip().splitlines()) == 1
+    assert result.returncode == 1
+    assert "other" in result.stderr
+    assert CLUSTER in result.stderr
+    assert len(result.stderr.strip().splitlines()) == 1
 
 
 # Missing seeds and other clusters.
@@ -108,12 +108,12 @@ def test_node_names_a_missing_seed_and_waits_for_it(nodes: Processes) -> None:
 
     first.start()
     reason = eventually(lambda: first.status()["reason"], "the status gives a reason")
-    with pytest.raises(NoQuorumError) as refused:
+    with pytest.raises(NoQuorumError) as rejected:
         first.set("nothing", 1, timeout=1.0)
     second.start()
 
     assert second.address in reason
-    assert second.address in str(refused.value)
+    assert second.address in str(rejected.value)
     nodes.wait_until_formed(voters=1)
 
 
@@ -139,12 +139,12 @@ def test_node_of_another_cluster_cannot_join(single_node: Process, tmp_path: Pat
 
 def test_client_of_another_cluster_is_rejected(single_node: Process) -> None:
     with (
-        pytest.raises(RejectedError) as refused,
+        pytest.raises(RejectedError) as rejected,
         ControlClient(single_node.address, cluster="other", timeout=5.0) as client,
     ):
         client.call("members")
 
-    assert refused.value.reason == "cluster"
+    assert rejected.value.reason == "cluster"
 
 
 def counted(node: Process, what: str) -> int:
@@ -157,30 +157,30 @@ def counted(node: Process, what: str) -> int:
 
 
 @contextmanager
-def dialled(node: Process) -> Iterator[socket.socket]:
+def connected(node: Process) -> Iterator[socket.socket]:
     host, port = node.address.split(":")
     with socket.create_connection((host, int(port)), timeout=TIMEOUT) as stream:
         yield stream
 
 
-def answer_to(node: Process, *sent: bytes) -> bytes:
+def response_to(node: Process, *sent: bytes) -> bytes:
     """Send `sent` on a new connection, and return everything received until it closes."""
-    with dialled(node) as stream:
-        answer = b""
+    with connected(node) as stream:
+        response = b""
         try:
             for data in sent:
                 stream.sendall(data)
             while piece := stream.recv(4096):
-                answer += piece
+                response += piece
         except ConnectionError:
             pass  # A reset counts as closing.
-        return answer
+        return response
 
 
 def test_http_request_gets_status_400(single_node: Process) -> None:
-    answer = answer_to(single_node, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+    response = response_to(single_node, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
-    assert answer == wire.HTTP_RESPONSE
+    assert response == wire.HTTP_RESPONSE
     assert counted(single_node, "http") >= 1
 
 
@@ -192,7 +192,7 @@ def test_foreign_bytes_close_only_their_connection(single_node: Process) -> None
         b"\x16\x03\x01\x02\x00\x01\x00",
         os.urandom(64),
     ):
-        answer_to(single_node, foreign)
+        response_to(single_node, foreign)
 
     assert eventually(lambda: counted(single_node, "foreign") > before, "they are counted")
     assert single_node.status()["ready"]
@@ -211,7 +211,7 @@ def test_foreign_bytes_close_only_their_connection(single_node: Process) -> None
 def test_malformed_frame_closes_only_its_connection(single_node: Process, frame: bytes) -> None:
     before = counted(single_node, "malformed")
 
-    answer_to(single_node, wire.pack_preface(LABEL), frame)
+    response_to(single_node, wire.pack_preface(LABEL), frame)
 
     assert eventually(lambda: counted(single_node, "malformed") > before, "it is counted")
     assert single_node.status()["ready"]
@@ -220,9 +220,9 @@ def test_malformed_frame_closes_only_its_connection(single_node: Process, frame:
 def test_malformed_control_frame_gets_an_error_response(single_node: Process) -> None:
     control = wire.pack_preface(LABEL, wire.FLAG_CONTROL)
 
-    answer = answer_to(single_node, control, wire.pack_frame(Channel.CONTROL, b"\xc1"))
+    response = response_to(single_node, control, wire.pack_frame(Channel.CONTROL, b"\xc1"))
 
-    assert b"ProtocolError" in answer
+    assert b"ProtocolError" in response
     assert single_node.status()["ready"]
 
 
@@ -294,12 +294,12 @@ def test_node_with_a_full_disk_rejects_writes_and_serves_reads(small_disk: Path)
         ballast = small_disk / "ballast"
         fill(ballast)
 
-        refused = eventually(lambda: refusal(node), "a write is rejected")
+        rejected = eventually(lambda: rejection(node), "a write is rejected")
         kept = node.read("small")["value"]
         ballast.unlink()
 
-        assert isinstance(refused, LimitError)
-        assert "full" in str(refused)
+        assert isinstance(rejected, LimitError)
+        assert "full" in str(rejected)
         assert kept == "kept"
         eventually(lambda: node.set("small", "more"), "a write succeeds once there is space")
         assert node.status()["storage"] == "ok"
@@ -316,7 +316,7 @@ def fill(path: Path) -> None:
                 size //= 2
 
 
-def refusal(node: Process) -> MicroosError | None:
+def rejection(node: Process) -> MicroosError | None:
     """Write half a MiB; return the error if the node reports that its disk is full."""
     try:
         node.set("big", "x" * (512 * limits.KIB), timeout=2.0)

@@ -64,10 +64,10 @@ class Resource:
 
 
 def test_all_nodes_find_the_service_of_each_node(cluster: Processes) -> None:
-    wanted = {f"from-{node.name}" for node in cluster.all}
+    expected = {f"from-{node.name}" for node in cluster.all}
 
     for node in cluster.all:
-        eventually(partial(knows, node, wanted), f"{node} has discovered {wanted}")
+        eventually(partial(knows, node, expected), f"{node} has discovered {expected}")
 
 
 def knows(node: Process, services: set[str]) -> bool:
@@ -165,12 +165,12 @@ def test_waiter_gets_the_lock_of_a_killed_owner(cluster: Processes, *, elect: bo
         client = stack.enter_context(owner._client())
         ask: dict[str, Any] = {"name": "inherited", "ttl": TTL, "wait": 30.0, "elect": elect}
         first = next(client.stream("lock", **ask))["token"]
-        began = time.monotonic()
+        started = time.monotonic()
 
         owner.kill()
         wait = 10 * (TTL + TWO_ELECTIONS)
         second = stack.enter_context(held(successor, "inherited", ttl=TTL, wait=wait, elect=elect))
-        took = time.monotonic() - began
+        took = time.monotonic() - started
 
     assert second > first
     # The lock stays held until its lease expires.
@@ -184,21 +184,21 @@ def test_waiter_gets_the_lock_that_its_owner_releases(cluster: Processes) -> Non
             waiting = other.submit(
                 stack.enter_context, held(successor, "passed", ttl=60.0, wait=30.0)
             )
-            with pytest.raises(UnavailableError) as refused, held(successor, "passed", wait=0.0):
+            with pytest.raises(UnavailableError) as rejected, held(successor, "passed", wait=0.0):
                 pass
 
         second = waiting.result()
 
-    assert refused.value.reason == "taken"
+    assert rejected.value.reason == "taken"
     assert second > first
 
 
 def test_config_writes_take_effect_once_when_the_leader_is_killed(cluster: Processes) -> None:
     before = cluster.all[0].read("versions")["version"]
-    wanted = 200
+    expected = 200
 
-    for number in range(1, wanted + 1):
-        if number == wanted // 2:
+    for number in range(1, expected + 1):
+        if number == expected // 2:
             cluster.leader().kill()
         nodes = cluster.running
         node = nodes[number % len(nodes)]
@@ -207,7 +207,7 @@ def test_config_writes_take_effect_once_when_the_leader_is_killed(cluster: Proce
 
     for node in cluster.running:
         state = persistently(partial(node.read, "versions"), f"{node} reads")
-        assert (state["value"], state["version"]) == (wanted, before + wanted)
+        assert (state["value"], state["version"]) == (expected, before + expected)
 
 
 def test_three_of_five_nodes_accept_writes_and_two_reject_them(cluster: Processes) -> None:
@@ -227,10 +227,10 @@ def test_three_of_five_nodes_accept_writes_and_two_reject_them(cluster: Processe
             partial(node.read, "outlives", timeout=1.0),
             partial(acquire_and_release, node, wait=1.0),
         ):
-            began = time.monotonic()
+            started = time.monotonic()
             with pytest.raises(NoQuorumError):
                 operation()
-            assert time.monotonic() - began < 10.0
+            assert time.monotonic() - started < 10.0
         assert node.read("outlives", latest=False)["value"] == "two"
 
     for node in (first, second, third):
@@ -280,7 +280,7 @@ def test_terminated_leader_leaves_gracefully(cluster: Processes) -> None:
 
     assert status == 0
     for node in cluster.running:
-        assert eventually(partial(gone, node, leader), f"{node} sees it leave") == "left"
+        assert eventually(partial(departure_state, node, leader), f"{node} sees it leave") == "left"
     assert persistently(partial(witness.read, "kept"), "a read succeeds")["value"] == 1
 
 
@@ -290,10 +290,10 @@ def test_killed_node_is_declared_dead(cluster: Processes) -> None:
     victim.kill()
 
     for node in others:
-        assert eventually(partial(gone, node, victim), f"{node} sees it dead") == "dead"
+        assert eventually(partial(departure_state, node, victim), f"{node} sees it dead") == "dead"
 
 
-def gone(node: Process, other: Process) -> str:
+def departure_state(node: Process, other: Process) -> str:
     """Return "dead" or "left" if `node` sees `other` in that state, and "" otherwise."""
     state = node.states()[other.name]
     return state if state in ("dead", "left") else ""

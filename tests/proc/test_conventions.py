@@ -80,11 +80,11 @@ def test_looking_up_a_missing_item_exits_with_1(line: str, microos: Run, applica
     application.db.table("limits", Limits, database="shop").put("a", Limits())
     microos('config set present {"null":null}')
 
-    ended, as_json = microos(line), microos(f"{line} --json")
+    result, as_json = microos(line), microos(f"{line} --json")
 
-    assert (ended.returncode, ended.stdout, as_json.returncode) == (1, "", 1)
-    assert ended.stderr.startswith("microos: ")
-    assert line.split()[-1] in ended.stderr
+    assert (result.returncode, result.stdout, as_json.returncode) == (1, "", 1)
+    assert result.stderr.startswith("microos: ")
+    assert line.split()[-1] in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -98,10 +98,10 @@ def test_looking_up_a_missing_item_exits_with_1(line: str, microos: Run, applica
     ],
 )
 def test_the_node_rejects_an_unknown_name(line: str, microos: Run) -> None:
-    ended = microos(line)
+    result = microos(line)
 
-    assert ended.returncode in (3, 5)
-    assert ended.stdout == ""
+    assert result.returncode in (3, 5)
+    assert result.stdout == ""
 
 
 def test_a_stored_null_is_not_missing(microos: Run) -> None:
@@ -110,8 +110,8 @@ def test_a_stored_null_is_not_missing(microos: Run) -> None:
     microos("kv put carts null null")
 
     for line in ("config get present.null", "config get empty", "kv get carts null"):
-        ended = microos(line)
-        assert (ended.returncode, ended.stdout) == (0, "null\n")
+        result = microos(line)
+        assert (result.returncode, result.stdout) == (0, "null\n")
 
 
 def test_config_set_rejects_what_a_running_service_would_reject(
@@ -148,8 +148,8 @@ def test_config_set_rejects_what_a_running_service_would_reject(
 
 def test_validation_does_not_prevent_replacing_secrets(microos: Run) -> None:
     for line in ("db.password 1 --secret", "db.password 2 --secret", "db.user 3", "db 4 --secret"):
-        ended = microos(f"config set {line}")
-        assert (ended.returncode, ended.stderr) == (0, ""), line
+        result = microos(f"config set {line}")
+        assert (result.returncode, result.stderr) == (0, ""), line
     assert microos("config set db 5 --secret").returncode == 0
 
 

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 DEMO = Path(__file__).parents[2] / "examples" / "cluster.py"
 
-LONGEST = 240.0
+DEMO_TIMEOUT = 240.0
 """A timeout in seconds, generous enough for a slow machine."""
 
 
@@ -45,7 +45,7 @@ STEPS = (
 )
 
 
-def begin(folder: Path, *options: str) -> subprocess.Popen[str]:
+def start_demo(folder: Path, *options: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, DEMO, *options],
         env={**os.environ, "TMPDIR": str(folder)},
@@ -58,7 +58,7 @@ def begin(folder: Path, *options: str) -> subprocess.Popen[str]:
 @pytest.fixture
 def demo(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
     """A running demo."""
-    with begin(tmp_path) as process:
+    with start_demo(tmp_path) as process:
         yield process
         process.kill()
 
@@ -77,14 +77,14 @@ def nodes_of(folder: Path) -> list[int]:
 
 
 def test_demo_passes_all_steps_keeps_running_and_cleans_up(tmp_path: Path) -> None:
-    with begin(tmp_path, "--json", "--keep") as process:
+    with start_demo(tmp_path, "--json", "--keep") as process:
         assert process.stdout is not None
         rows: list[dict[str, Any]] = []
         for line in process.stdout:
             rows.append(json.loads(line))
             if rows[-1]["what"] == STEPS[-1]:
                 process.send_signal(signal.SIGINT)
-        errors = process.communicate(timeout=LONGEST)[1]
+        errors = process.communicate(timeout=DEMO_TIMEOUT)[1]
 
     assert process.returncode == 0, errors
     shown = [row["what"] for row in rows]
@@ -100,7 +100,7 @@ def test_interrupted_demo_leaves_no_process_and_no_file(
     eventually(lambda: len(nodes_of(tmp_path)) >= 7, "all nodes have started")
 
     demo.send_signal(signal.SIGINT)
-    _, errors = demo.communicate(timeout=LONGEST)
+    _, errors = demo.communicate(timeout=DEMO_TIMEOUT)
 
     assert demo.returncode == 130, errors
     assert nodes_of(tmp_path) == []
@@ -112,7 +112,7 @@ def test_failed_demo_names_the_log_to_read(tmp_path: Path, demo: subprocess.Pope
 
     # Avoid the last process, which may be a short-lived child of a node.
     os.kill(nodes_of(tmp_path)[0], signal.SIGKILL)
-    _, errors = demo.communicate(timeout=LONGEST)
+    _, errors = demo.communicate(timeout=DEMO_TIMEOUT)
 
     assert demo.returncode == 1
     (folder,) = tmp_path.iterdir()

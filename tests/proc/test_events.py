@@ -97,8 +97,8 @@ def test_retention_is_shown_and_partially_updated(event: Run) -> None:
     kept = ["events are retained for 48h, up to 2GB", "sensor.read has a quota of 10B"]
     assert event("retention --yes --max-age 48h --quota sensor.read=10")[0] == 0
     assert event("retention --size 2GB --yes")[1] == event("retention")[1] == kept
-    refused = event("publish sensor.read 1")
-    assert (refused[0], "microos event retention" in refused[2]) == (5, True)
+    rejected = event("publish sensor.read 1")
+    assert (rejected[0], "microos event retention" in rejected[2]) == (5, True)
     assert event("retention --quota sensor.read=0")[1] == kept[:1]
     assert event("publish sensor.read 1")[0] == 0
 
@@ -133,8 +133,8 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         eventually(lambda: group()["lag"] == 0, "everything is handled")
         expected = {"name": "mailer", "patterns": ["mail.*"], "consumers": ["mailer-1"]}
         assert group() == {**expected, "lag": 0, "failing": 0}
-        refused = event("delete-group mailer --yes")
-        assert (refused[0], "consumers" in refused[2]) == (5, True)
+        rejected = event("delete-group mailer --yes")
+        assert (rejected[0], "consumers" in rejected[2]) == (5, True)
     assert handled == ["hello"]
     eventually(lambda: event("delete-group mailer --yes")[0] == 0, "the group has no members")
     assert json.loads(event("groups --json")[1][0]) == []

@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 GUIDES = DOCS / "guides"
-PROGRAMS = Path(sys.executable).parent
-STOP_MAX = 20.0
+BIN = Path(sys.executable).parent
+STOP_TIMEOUT = 20.0
 """In seconds. An idle machine needs less than one, and gunicorn kills its workers after 30."""
 
 AIOHTTP = """\
@@ -84,7 +84,7 @@ class Folder:
         self._port = str(free_port())
         self.environment = {
             **os.environ,
-            "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+            "PATH": f"{BIN}:{os.environ['PATH']}",
             "MICROOS_NODE": node,
             "PYTHONPATH": str(path),
         }
@@ -118,7 +118,7 @@ class Folder:
 
     def run(self, command: str) -> str:
         """Run a command and return its output."""
-        ended = subprocess.run(
+        result = subprocess.run(
             ["bash", "-c", command.replace(":8000", f":{self._port}")],
             cwd=self._path,
             env=self.environment,
@@ -127,7 +127,7 @@ class Folder:
             timeout=TIMEOUT,
             check=False,
         )
-        return ended.stdout if ended.returncode == 0 else ""
+        return result.stdout if result.returncode == 0 else ""
 
     @property
     def log(self) -> str:
@@ -199,15 +199,15 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     first = eventually(lambda: folder.run(request), f"{command} responds: {folder.log}")
     second = folder.run(request)
 
-    assert [json.loads(answer)["left"] for answer in (first, second)] == [99, 98], folder.log
+    assert [json.loads(response)["left"] for response in (first, second)] == [99, 98], folder.log
     take = microos.remote("stock.take", returns=int)
     assert observer.call(take, *arguments) == 99
     joined = clients(observer).keys() - before.keys()
     assert joined
-    began = time.monotonic()
+    started = time.monotonic()
     server.send_signal(signal.SIGTERM)
     server.wait(TIMEOUT)
-    assert time.monotonic() - began < STOP_MAX, folder.log
+    assert time.monotonic() - started < STOP_TIMEOUT, folder.log
     states = clients(observer)
     assert {states[name] for name in joined} == {"LEFT"}, folder.log
     assert "Traceback" not in folder.log
@@ -218,9 +218,9 @@ def test_the_first_readme_example_responds(folder: Folder) -> None:
     server = folder.serve(commands("../../README.md", "uvicorn")[0])
     request, *patches = commands("../../README.md", "curl")
 
-    answer = eventually(lambda: folder.run(request), f"the server responds: {folder.log}")
+    response = eventually(lambda: folder.run(request), f"the server responds: {folder.log}")
 
-    assert answer == '{"left":99}' == request.partition("# ")[2]
+    assert response == '{"left":99}' == request.partition("# ")[2]
     assert [folder.run(patch) for patch in patches] == [p.partition("# ")[2] for p in patches]
     assert patches[-1].endswith('{"title":"Dune","cents":995}')
     server.send_signal(signal.SIGTERM)
@@ -343,17 +343,17 @@ def test_documented_code_prints_the_documented_output(tmp_path: Path) -> None:
     guides = (DOCS / "README.md", *sorted((DOCS / "packages").glob("*.md")))
     pages = ["operations.md", *(str(page) for page in guides)]
 
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "tests.proc.pages", *pages],
         cwd=tmp_path,
-        env={**os.environ, "PATH": f"{PROGRAMS}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=10 * TIMEOUT,
         check=False,
     )
 
-    assert ended.stdout.splitlines() == pages, (tmp_path / "log").read_text()
+    assert result.stdout.splitlines() == pages, (tmp_path / "log").read_text()
 
 
 PATCHES = {

@@ -26,7 +26,7 @@ from tests.proc.processes import (
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 GUIDE = Path(__file__).parents[2] / "docs" / "operations.md"
-PROGRAMS = Path(sys.executable).parent
+BIN = Path(sys.executable).parent
 UNAVAILABLE = 3
 """The exit code that marks a failed command as safe to retry."""
 
@@ -51,7 +51,7 @@ def shell(line: str, node: Process) -> str:
             cwd=node.data.parent,
             env={
                 **os.environ,
-                "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+                "PATH": f"{BIN}:{os.environ['PATH']}",
                 "MICROOS_NODE": str(node.data),
                 "MICROOS_CLUSTER": CLUSTER,
             },
@@ -61,24 +61,24 @@ def shell(line: str, node: Process) -> str:
             check=False,
         )
 
-    ended = run()
-    while ended.returncode == UNAVAILABLE:
-        ended = run()
-    assert ended.returncode == 0, (line, ended.stdout, ended.stderr)
-    return ended.stdout
+    result = run()
+    while result.returncode == UNAVAILABLE:
+        result = run()
+    assert result.returncode == 0, (line, result.stdout, result.stderr)
+    return result.stdout
 
 
 def follow(heading: str, node: Process) -> str:
     """Run a section's commands on `node`'s machine, and return their output."""
     output = ""
     for line in commands(heading):
-        program, _, verb = line.removesuffix(" microos").partition(" ")
+        program, _, operation = line.removesuffix(" microos").partition(" ")
         if program == "systemctl":
-            if verb in ("stop", "restart"):
+            if operation in ("stop", "restart"):
                 assert node.terminate() == 0
-            if verb in ("start", "restart"):
+            if operation in ("start", "restart"):
                 node.start()
-            if verb == "start":
+            if operation == "start":
                 eventually(lambda: node.status()["ready"], f"{node} is ready")
         elif "ID" in line:
             lost = [each["node"] for each in node.ring()["members"] if each["name"] != node.name]

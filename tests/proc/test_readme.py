@@ -61,7 +61,7 @@ class Shell:
 
     def run(self, line: str) -> str:
         """Run a line and return its output."""
-        ended = subprocess.run(
+        result = subprocess.run(
             self._line(line),
             cwd=self._folder,
             env=self._environment,
@@ -70,8 +70,8 @@ class Shell:
             check=False,
             timeout=2 * TIMEOUT,
         )
-        assert ended.returncode == 0, (line, ended.returncode, ended.stdout, ended.stderr)
-        return ended.stdout
+        assert result.returncode == 0, (line, result.returncode, result.stdout, result.stderr)
+        return result.stdout
 
     def is_formed(self) -> bool:
         """Return whether the three nodes have formed a cluster and discovered the shop."""

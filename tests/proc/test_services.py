@@ -52,7 +52,7 @@ class Worker(Process):
             stderr=log,
         )
 
-    def do(self, verb: str, *arguments: object) -> Any:
+    def do(self, operation: str, *arguments: object) -> Any:
         """Call a method in the worker process and return its result.
 
         Raises:
@@ -61,14 +61,14 @@ class Worker(Process):
         assert self._process is not None
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(json.dumps([verb, *arguments]).encode() + b"\n")
+        self._process.stdin.write(json.dumps([operation, *arguments]).encode() + b"\n")
         self._process.stdin.flush()
         line = self._process.stdout.readline()
-        assert line, f"{self} exited without responding to {verb}"
-        answer = json.loads(line)
-        if "error" in answer:
-            raise getattr(errors, answer["error"])(answer["message"], reason=answer["reason"])
-        return answer["result"]
+        assert line, f"{self} exited without responding to {operation}"
+        response = json.loads(line)
+        if "error" in response:
+            raise getattr(errors, response["error"])(response["message"], reason=response["reason"])
+        return response["result"]
 
     def wait(self, timeout: float = TIMEOUT) -> int:
         status = super().wait(timeout)
@@ -91,9 +91,9 @@ class Workers(Processes):
     def ready(self, *serving: str) -> None:
         """Wait until the cluster has formed and every worker sees the instances `serving`."""
         self.wait_until_formed()
-        self.know(*serving)
+        self.wait_for_instances(*serving)
 
-    def know(self, *serving: str) -> None:
+    def wait_for_instances(self, *serving: str) -> None:
         """Wait until every worker is ready and sees the instances `serving`."""
         for worker in self.workers:
             if worker.is_running:
@@ -116,7 +116,7 @@ def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> N
         workers.add(name, port, join, *(("--service", "work") if name == "c" else ()))
         workers.all[-1].start()
         persistently(workers.all[-1].status, f"{name} responds")
-    workers.know("c")
+    workers.wait_for_instances("c")
     a, _, c = workers.workers
 
     assert c.do("listen", "order.*")
@@ -130,9 +130,9 @@ def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> N
     assert a.do("body", 16 * limits.MIB)
     assert a.do("stream", 20_000) == 2 * sum(range(20_000))
     for size in (limits.RPC_BODY_MAX, 20 * limits.MIB):
-        with pytest.raises(LimitError) as refused:
+        with pytest.raises(LimitError) as rejected:
             a.do("body", size)
-        assert refused.value.reason == "size"
+        assert rejected.value.reason == "size"
         assert a.do("body", 1)
     assert a.status()["counters"].get("links.lost", 0) == lost
 
@@ -142,7 +142,7 @@ def test_cancelled_call_cancels_its_handler(workers: Workers) -> None:
     workers.add("b", free_port(), workers.all[0].address, "--service", "work")
     for worker in workers.all:
         worker.start()
-    workers.know("b")
+    workers.wait_for_instances("b")
     a, b = workers.workers
 
     assert a.do("cancel")
@@ -201,10 +201,10 @@ def test_key_rotation_fails_no_call(tmp_path: Path, workers: Workers) -> None:
     late.start()
     workers.ready("a", "b", "c")
     a = workers.all[0]
-    refused = a.status()["counters"].get("links.plain", 0)
+    rejected = a.status()["counters"].get("links.plain", 0)
     plain = workers.add("p", free_port(), a.address)
     plain.start()
-    eventually(lambda: a.status()["counters"].get("links.plain", 0) > refused, "a has rejected p")
+    eventually(lambda: a.status()["counters"].get("links.plain", 0) > rejected, "a has rejected p")
 
     for worker in workers.workers[:3]:
         made, failed = worker.do("end")
@@ -236,7 +236,7 @@ def test_rolling_restart_fails_no_call_and_loses_no_data(workers: Workers) -> No
         counts.append(made)
         assert worker.terminate() == 0
         worker.start()
-        workers.know("a", "b", "c")
+        workers.wait_for_instances("a", "b", "c")
         worker.do("begin", RATE)
     for worker in workers.workers:
         made, failed = worker.do("end")

@@ -44,7 +44,7 @@ class StoreNode:
         self._process.stdin.write(json.dumps(request) + "\n")
         self._process.stdin.flush()
 
-    def answer(self) -> Any:
+    def response(self) -> Any:
         return self._read()
 
     def ask(self, *request: object) -> Any:
@@ -146,7 +146,7 @@ def test_no_key_is_lost_or_unreadable_while_nodes_join_leave_and_crash(store: St
         for node in (a, b, c, d):
             assert node.ask("get", keys) == expected
     joiner.wait_ready()
-    assert joiner.answer() == expected
+    assert joiner.response() == expected
     eventually(lambda: joiner.ask("owned") > 400, "the joiner owns its share")
 
     b.kill()

@@ -26,10 +26,10 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 TUTORIAL = Path(__file__).parents[2] / "docs" / "tutorial.md"
 PORTS = ("7946", "7947", "7948", "7980", "8000")
-LONGEST = 4 * TIMEOUT
+COMMAND_TIMEOUT = 4 * TIMEOUT
 """The timeout for one command on a busy machine, in seconds."""
 
-PAUSE = 0.2
+RETRY_DELAY = 0.2
 """The delay between attempts, in seconds."""
 
 RESULT = re.compile(r"(.*\S)\s+# ([{\d].*)")
@@ -66,20 +66,20 @@ class Shell:
         output.write_text("")
         target = "log" if "&" in line else output.name
         self._write(f"{{ {line}\n}} >> {target}; echo $? >&3")
-        is_done, _, _ = select.select([self._process.stdout], [], [], LONGEST)
-        assert is_done, f"{line}: still running after {LONGEST:g} s"
+        is_done, _, _ = select.select([self._process.stdout], [], [], COMMAND_TIMEOUT)
+        assert is_done, f"{line}: still running after {COMMAND_TIMEOUT:g} s"
         return int(self._process.stdout.readline()), output.read_text()
 
     def repeat(self, line: str, expected: str) -> None:
         """Retry a command until it prints `expected` or, if that is empty, until it succeeds."""
-        end, options = time.monotonic() + LONGEST, ELLIPSIS | NORMALIZE_WHITESPACE
+        end, options = time.monotonic() + COMMAND_TIMEOUT, ELLIPSIS | NORMALIZE_WHITESPACE
         while True:
             status, output = self.run(line)
             same = OutputChecker().check_output(expected, f"{output}\n", options)
             if same if expected else status == 0:
                 return
             assert time.monotonic() < end, (line, status, output, expected)
-            time.sleep(PAUSE)
+            time.sleep(RETRY_DELAY)
 
     def close(self) -> None:
         """Kill the shell and all its child processes."""
@@ -100,7 +100,9 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "MICROOS_NODE": node[1],
         "MICROOS_SEEDS": node[1],  # Explicit seeds make a client wait on a busy machine.
-        "MICROOS_RPC__TIMEOUT": str(LONGEST),  # Retrying a slow order would deduct stock again.
+        "MICROOS_RPC__TIMEOUT": str(
+            COMMAND_TIMEOUT
+        ),  # Retrying a slow order would deduct stock again.
         "MICROOS_TIMEOUT": str(TIMEOUT),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Importing plugins takes longer than the test.
     }

@@ -36,10 +36,10 @@ def released(tmp_path: Path) -> Path:
     return tmp_path / "released"
 
 
-def has_all_copies(node: Process) -> bool:
+def is_fully_replicated(node: Process) -> bool:
     ring = node.ask("ring")
-    copies = [member["replicas"] for member in ring["members"]]
-    return copies == [1024, 1024] and not ring["joint"]
+    replicas = [member["replicas"] for member in ring["members"]]
+    return replicas == [1024, 1024] and not ring["joint"]
 
 
 def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
@@ -60,7 +60,7 @@ def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
         assert old.read("orders")["value"] == 2
 
         # The store is in memory, and the old node held the only replicas.
-        eventually(lambda: has_all_copies(new), "both nodes hold replicas of all keys")
+        eventually(lambda: is_fully_replicated(new), "both nodes hold replicas of all keys")
         assert old.terminate() == 0
         old._environment = new._environment
         old.start()

@@ -21,7 +21,7 @@ import microos
 from microos import blocking
 from microos._admin.client import ControlClient
 from tests.proc.processes import TIMEOUT, eventually, free_port, run_node
-from tests.proc.test_guides import PROGRAMS, blocks
+from tests.proc.test_guides import BIN, blocks
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -149,7 +149,7 @@ class Machine:
                 cwd=self.path,
                 env={
                     **os.environ,
-                    "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+                    "PATH": f"{BIN}:{os.environ['PATH']}",
                     "STOP": str(self._stop),
                     **variables,
                 },

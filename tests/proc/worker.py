@@ -169,8 +169,8 @@ class Worker:
 
     async def _call_once(self, id: int) -> None:
         try:
-            _, answered = await self._node.call(AGAIN, id)
-            assert answered == id
+            _, responded = await self._node.call(AGAIN, id)
+            assert responded == id
         except MicroosError as error:
             self._errors.append(f"{type(error).__name__} {error.reason}: {error}")
         finally:
@@ -201,14 +201,14 @@ async def lines() -> AsyncIterator[list[Any]]:
 
 
 async def handle_requests(worker: Worker) -> None:
-    async for verb, *arguments in lines():
-        do: Callable[..., Awaitable[Any]] = getattr(worker, verb)
+    async for operation, *arguments in lines():
+        do: Callable[..., Awaitable[Any]] = getattr(worker, operation)
         try:
-            answer: dict[str, Any] = {"result": await do(*arguments)}
+            response: dict[str, Any] = {"result": await do(*arguments)}
         except MicroosError as error:
             name = type(error).__name__
-            answer = {"error": name, "reason": error.reason, "message": str(error)}
-        print(json.dumps(answer), flush=True)
+            response = {"error": name, "reason": error.reason, "message": str(error)}
+        print(json.dumps(response), flush=True)
 
 
 async def main() -> None:

@@ -58,9 +58,9 @@ class Server:
         """Start the server, and wait until clients can connect."""
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        eventually(self._answers, f"{self.url} accepts connections", timeout=TIMEOUT)
+        eventually(self._probe, f"{self.url} accepts connections", timeout=TIMEOUT)
 
-    def _answers(self) -> bool:
+    def _probe(self) -> bool:
         if self.process.poll() is not None:
             log = self._log.read_text(errors="replace")
             raise AssertionError(f"{self.url} has exited: {log[-4000:]}")
@@ -212,8 +212,8 @@ def opensearch(folder: Path, port: int) -> Server:
     health = f"http://127.0.0.1:{port}/_cluster/health?wait_for_status=green&timeout=30s"
 
     def check() -> None:
-        with urllib.request.urlopen(health, timeout=30.0) as answer:
-            answer.read()
+        with urllib.request.urlopen(health, timeout=30.0) as response:
+            response.read()
 
     return Server(f"opensearch://127.0.0.1:{port}", command, check, folder)
 

@@ -18,7 +18,7 @@ from microos.gossip.members import MemberState
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
-from tests.acceptance.packages import PACKAGES, SETTINGS, Uses, prepare, serve
+from tests.acceptance.packages import PACKAGES, SETTINGS, PackageCheck, prepare, serve
 from tests.acceptance.work import AGAIN, ONCE, Calls, Work, names
 from tests.sim.packets import Captured
 from tests.sim.scenario import Cluster, run_cluster
@@ -94,7 +94,7 @@ async def smoke(cluster: Cluster, machines: list[int], phase: str) -> None:
 async def use_all_packages(cluster: Cluster, machines: list[int], database: str) -> None:
     """Exercise every package on each of these machines."""
     await serve(cluster, machines[0], database)
-    uses = [Uses(cluster, machine, machines, [database]) for machine in machines]
+    uses = [PackageCheck(cluster, machine, machines, [database]) for machine in machines]
     async with trio.open_nursery() as nursery:
         for each in uses:
             nursery.start_soon(each.all)
@@ -216,10 +216,10 @@ def test_operations_cancelled_at_random_times_leak_nothing(seed: int) -> None:
     work = Work(0, 1, 2)
     chance = random.Random(seed)
 
-    async def answer(id: int) -> None:
+    async def response(id: int) -> None:
         await trio.sleep(0.01 * (id % 3))
 
-    work.behavior = dict.fromkeys((0, 1, 2), answer)
+    work.behavior = dict.fromkeys((0, 1, 2), response)
     ended: Counter[str] = Counter()
 
     async def operation(
@@ -388,7 +388,7 @@ A, B = b"a" * 32, b"b" * 32
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("secret", [format_key(A), None], ids=["sealed", "plain"])
+@pytest.mark.parametrize("secret", [format_key(A), None], ids=["encrypted", "plain"])
 def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None) -> None:
     work = Work(1)
     words = [b"work.again", b"tenant-of-a-call", b"secret-bucket", b"secret-key", b"secret-value"]

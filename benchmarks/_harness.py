@@ -22,9 +22,9 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, n
 from pathlib import Path
 from typing import Protocol
 
-import _picture
+import _chart
 import msgspec
-from _picture import RESULTS
+from _chart import RESULTS
 
 SEED = 1
 
@@ -58,7 +58,7 @@ class Claim(msgspec.Struct, frozen=True):
     in_flight: int
 
 
-class Figures(msgspec.Struct, frozen=True):
+class Comparison(msgspec.Struct, frozen=True):
     """The measurements for one claim: each side's medians over all rounds."""
 
     claim: Claim
@@ -106,18 +106,18 @@ def print_round(done: Round) -> None:
     print(msgspec.json.encode(done).decode(), flush=True)
 
 
-Begin = Callable[..., AbstractAsyncContextManager[Work]]
+RoundSetup = Callable[..., AbstractAsyncContextManager[Work]]
 """Returns a context manager that spans one round. Receives the operation's name, if there is
 one.
 """
 
 
-def always(work: Work) -> Begin:
+def always(work: Work) -> RoundSetup:
     """Return a `RoundSetup` for rounds that need no preparation."""
     return lambda: nullcontext(work)
 
 
-async def serve_rounds_with_trio(begin: Begin) -> None:
+async def serve_rounds_with_trio(setup: RoundSetup) -> None:
     """Run the rounds requested on stdin until EOF."""
     import trio  # Deferred, because the load generators for other libraries don't need it.
 
@@ -126,13 +126,13 @@ async def serve_rounds_with_trio(begin: Begin) -> None:
         latencies: list[float] = []
         started = time.perf_counter()
         until = started + float(seconds)
-        async with begin() as work, trio.open_nursery() as nursery:
+        async with setup() as work, trio.open_nursery() as nursery:
             for first in range(int(in_flight)):
                 nursery.start_soon(repeat_work, work, first, int(in_flight), until, latencies)
         print_round(summarize(latencies, time.perf_counter() - started))
 
 
-async def serve_rounds_with_asyncio(begin: Begin) -> None:
+async def serve_rounds_with_asyncio(setup: RoundSetup) -> None:
     """Like `serve_rounds_with_trio`, but for asyncio clients."""
     import asyncio  # Deferred, because the trio load generators don't need it.
 
@@ -142,7 +142,7 @@ async def serve_rounds_with_asyncio(begin: Begin) -> None:
         started = time.perf_counter()
         until = started + float(seconds)
         steps = int(in_flight)
-        async with begin(*operation) as work:
+        async with setup(*operation) as work:
             tasks = (repeat_work(work, n, steps, until, latencies) for n in range(steps))
             await asyncio.gather(*tasks)
         print_round(summarize(latencies, time.perf_counter() - started))
@@ -177,7 +177,7 @@ class Worker:
         self._process = process
         self._operation = operation
 
-    def doing(self, operation: str) -> Worker:
+    def for_operation(self, operation: str) -> Worker:
         """Return a side that runs one of this process's named operations."""
         return Worker(self.name, self._process, operation)
 
@@ -242,7 +242,7 @@ def measure(
     rounds: int,
     seconds: float,
     report: Callable[[str], None],
-) -> list[Figures]:
+) -> list[Comparison]:
     """Measure all claims in `rounds` rounds of `seconds`, alternating between both sides.
 
     Consecutive claims with the same name compare one measurement of ours with several peers.
@@ -263,7 +263,7 @@ def measure(
                 f"round {number + 1}  {claim.name:<22} {claim.ours} {ours:8.0f}/s  "
                 f"{claim.peer} {peer:8.0f}/s"
             )
-    return [Figures(c, *(median_of(kept) for kept in found[c])) for c in claims]
+    return [Comparison(c, *(median_of(kept) for kept in found[c])) for c in claims]
 
 
 def machine(*about: str) -> str:
@@ -280,7 +280,7 @@ def machine(*about: str) -> str:
     return ", ".join(parts)
 
 
-def table(found: Sequence[Figures]) -> str:
+def table(found: Sequence[Comparison]) -> str:
     lines = [
         f"{'claim':<22} {'ours':>12} {'peer':>12} {'ratio':>6}   "
         f"{'ours p50/p99':>18}   {'peer p50/p99':>18}   peer"
@@ -295,7 +295,7 @@ def table(found: Sequence[Figures]) -> str:
     return "\n".join(lines)
 
 
-def as_json(result: Figures) -> str:
+def as_json(result: Comparison) -> str:
     return json.dumps(
         {
             "claim": result.claim.name,
@@ -313,7 +313,7 @@ def run(
     description: str,
     result: str,
     about: str,
-    figures: Callable[[int, float, Callable[[str], None]], list[Figures]],
+    benchmark: Callable[[int, float, Callable[[str], None]], list[Comparison]],
     seconds: float = 2.0,
 ) -> int:
     """Parse the command line, run the benchmark, print the results and return the exit code."""
@@ -325,10 +325,10 @@ def run(
     parser.add_argument("--save", action="store_true", help=f"save the table in results/{result}")
     options = parser.parse_args()
     rounds, seconds = (2, seconds / 2) if options.quick else (5, seconds)
-    found = figures(rounds, seconds, lambda line: print(line, file=sys.stderr, flush=True))
+    found = benchmark(rounds, seconds, lambda line: print(line, file=sys.stderr, flush=True))
     text = f"{about}\nmedians of {rounds} rounds of {seconds:g} s\n\n{table(found)}\n"
     print("\n".join(map(as_json, found)) if options.json else f"\n{text}")
     if options.save:
         (RESULTS / result).write_text(text, encoding="utf-8")
-        _picture.save()
+        _chart.save()
     return 0

@@ -113,9 +113,9 @@ def any_node(request: pytest.FixtureRequest, addresses: dict[str, str]) -> Run:
     return partial(terminal.microos, MICROOS_NODE=node, MICROOS_CLUSTER=CLUSTER)
 
 
-def data(ended: Ended) -> Any:
-    assert (ended.returncode, ended.stderr) == (0, "")
-    return json.loads(ended.stdout)
+def data(result: Ended) -> Any:
+    assert (result.returncode, result.stderr) == (0, "")
+    return json.loads(result.stdout)
 
 
 def test_call_prints_the_result_or_the_rejection(microos: Run) -> None:
@@ -172,14 +172,14 @@ def test_route_splits_calls_and_explains_the_router(microos: Run) -> None:
     changed = microos("route", "orders", "1.1=10%", "--json")
     listed = microos("route", "payments")
     explained = data(microos("route", "explain", "orders.place", "--json"))
-    ended = data(microos("route", "orders", "--clear", "--json"))
+    result = data(microos("route", "orders", "--clear", "--json"))
     wrong = microos("route", "orders", "1.1=110%")
 
     assert json.loads(changed.stdout) == [{"service": "orders", "version": "1.1", "share": "10%"}]
     assert changed.stderr == "orders has no instance of version 1.1 yet; it has 1.0\n"
     assert (listed.returncode, "orders" in listed.stdout) == (0, False)
     assert [(row["node"], row["version"]) for row in explained] == [("shop", "1.0")]
-    assert ended == []
+    assert result == []
     assert (wrong.returncode, "1.9=10%" in wrong.stderr) == (2, True)
 
 
@@ -201,9 +201,9 @@ def test_ring_replaces_force_removed_nodes(nodes: Processes) -> None:
     for node in dead:
         eventually(lambda node=node: a.states()[node.name] == "dead", f"a sees {node} dead")  # type: ignore[misc]
 
-    answers = [a.ask("ring.force_remove", member=node.name) for node in dead]
+    responses = [a.ask("ring.force_remove", member=node.name) for node in dead]
 
-    assert answers == [{"node": node.name, "owners": 1} for node in dead]
+    assert responses == [{"node": node.name, "owners": 1} for node in dead]
     gone = {each["name"]: each["removal_reason"] for each in a.ring()["former"]}
     assert gone == {node.name: "operator" for node in dead}
 
@@ -314,7 +314,7 @@ WITH_OWN_TESTS = {
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
     *("account recover", "console"),  # These need a secret or HTTP.
     # These need a cluster that uses join tokens.
-    *(f"cluster {verb}" for verb in ("list", "revoke", "rotate", "secret", "token")),
+    *(f"cluster {operation}" for operation in ("list", "revoke", "rotate", "secret", "token")),
     "completion",  # Doesn't need a node.
 }
 
@@ -354,10 +354,10 @@ def test_every_command_works_on_any_node_and_prints_json(any_node: Run, tmp_path
             command, input = (text.replace(f"{{{name}}}", value) for text in (command, input))
         words = command.split()
         place = words.index("--") if "--" in words else len(words)
-        ended = microos(*words[:place], "--json", *words[place:], input=input)
-        if ended.returncode != (words[0] == "doctor"):
-            failed[line] = ended.stderr
-        for found in map(json.loads, ended.stdout.splitlines()):
+        result = microos(*words[:place], "--json", *words[place:], input=input)
+        if result.returncode != (words[0] == "doctor"):
+            failed[line] = result.stderr
+        for found in map(json.loads, result.stdout.splitlines()):
             if isinstance(found, dict):
                 known |= {
                     name: str(found[name])
