@@ -157,13 +157,13 @@ def serve_rounds_with_threads(
         work = works if callable(works) else works[operation[0]]
         assert int(in_flight) == 1
         latencies: list[float] = []
-        begun = started = time.perf_counter()
-        while started < begun + float(seconds):
+        round_start = started = time.perf_counter()
+        while started < round_start + float(seconds):
             work(len(latencies))
             now = time.perf_counter()
             latencies.append(now - started)
             started = now
-        print_round(summarize(latencies, started - begun))
+        print_round(summarize(latencies, started - round_start))
 
 
 # The main process.

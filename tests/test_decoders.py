@@ -49,9 +49,9 @@ def _expected(name: str, value: Any) -> Iterator[Any]:
 @pytest.mark.seeds(20)
 def test_mutated_messages_raise_only_protocol_errors(seed: int) -> None:
     rng = random.Random(seed)
-    nonsense = MessageFuzzer(rng)
+    fuzzer = MessageFuzzer(rng)
     for decode, kind in decoders():
-        data = encode_in_order(nonsense.of(kind))
+        data = encode_in_order(fuzzer.of(kind))
         for _ in range(5):
             try:
                 value = decode(data)

@@ -53,7 +53,9 @@ def omissions(function: Any, owner: type | None) -> Iterator[str]:
     signature = inspect.signature(function)
     if function.__name__ == "__init__":
         text += f"\n{class_text}"
-        if "Args:" not in text and re.search(r"don't instantiate|not instantiated", text, re.I):
+        if "Args:" not in text and re.search(
+            r"don't instantiate|not instantiated", text, re.IGNORECASE
+        ):
             return
     for name in signature.parameters.keys() - {"self", "cls"}:
         if name[0] != "_" and not re.search(rf"^\s+\**{name}( \(.*\))?:", text, re.MULTILINE):

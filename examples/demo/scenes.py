@@ -249,8 +249,8 @@ def keep_running(cluster: Cluster) -> None:
     console = _console(cluster.nodes[0])
     show = f"the console is at {console}, and " if console else ""
     print(
-        f"\nThe cluster keeps running until Ctrl-C: {show}`microos --help` lists commands to try in another "
-        f"shell, after `export MICROOS_CLUSTER={CLUSTER}`.",
+        f"\nThe cluster keeps running until Ctrl-C: {show}`microos --help` lists commands to try "
+        f"in another shell, after `export MICROOS_CLUSTER={CLUSTER}`.",
         file=sys.stderr,
     )
     for node in itertools.cycle(cluster.running):

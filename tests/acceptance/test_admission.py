@@ -189,10 +189,10 @@ def test_a_revoked_leader_is_permanently_locked_out_of_every_node() -> None:
                 for other in others
             )
 
-        begun = cluster.now
+        started = cluster.now
         await cluster[others[0]].auth.cluster.revoke_member(name)
         await cluster.wait_until(is_out, 2.0, "all members had closed their links")
-        await cluster.sleep(begun + 2.0 - cluster.now)
+        await cluster.sleep(started + 2.0 - cluster.now)
         with pytest.raises(MicroosError):
             await cluster[number].config.set("limits", 1, timeout=2.0)
         assert is_out()
@@ -562,9 +562,9 @@ def test_revoking_a_machine_releases_its_locks_immediately() -> None:
             nursery.start_soon(hold)
             await cluster.sleep(2.0)
             await cluster[others[0]].auth.cluster.revoke_member(f"n{attacker}")
-            begun = cluster.now
+            started = cluster.now
             async with cluster[others[1]].sync.lock("ledger", wait=2.0):
-                assert cluster.now < begun + 2.0
+                assert cluster.now < started + 2.0
             await cluster.wait_until(
                 lambda: all(
                     cluster[attacker].id not in {m.node_id for m in cluster[n].kv._ring().members}

@@ -97,10 +97,10 @@ async def becomes_invalid(
     cluster: Cluster, nodes: Iterable[Node], token: str, within: float
 ) -> None:
     """Wait until every node rejects `token`."""
-    begun = cluster.now
+    started = cluster.now
     for node in nodes:
         while await is_valid(node, token):
-            assert cluster.now - begun <= within, f"{node.name} still accepts the token"
+            assert cluster.now - started <= within, f"{node.name} still accepts the token"
             await cluster.sleep(cluster.bounds.tick)
 
 
@@ -348,9 +348,9 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
         await a.auth.policy.set_mode("enforce")
         assert await b.call(PLAIN[2]) == "plain"
         await a.auth.policy.allow("s1.*", scope="write")
-        calls, begun = [partial(a.call, plain) for plain in PLAIN], cluster.now
+        calls, started = [partial(a.call, plain) for plain in PLAIN], cluster.now
         while await reasons(*calls) != ["unauthenticated"] * 3:
-            assert cluster.now - begun <= soon
+            assert cluster.now - started <= soon
             await cluster.sleep(cluster.bounds.tick)
 
     run_cluster(scenario, 3, seed=2, settings=SETTINGS, services=services)
@@ -537,14 +537,14 @@ def test_a_partitioned_node_issues_tokens_for_a_limited_time(
 
         token = await c.auth.issue("billing", secret)
         assert await is_valid(c, token.access_token)
-        begun = cluster.now
+        started = cluster.now
         with pytest.raises(NoQuorumError):
             await c.auth.logins.refresh("web", login.refresh_token, timeout=0.5)
         with pytest.raises(NoQuorumError):
             await c.auth.revoke(token.access_token, timeout=0.5)
         with pytest.raises(NoQuorumError):
             await c.auth.accounts.update("billing", disabled=True, timeout=0.5)
-        assert cluster.now - begun <= 1.5 + 3 * cluster.bounds.tick
+        assert cluster.now - started <= 1.5 + 3 * cluster.bounds.tick
         await cluster.sleep(4.0)
         with pytest.raises(NoQuorumError, match="cut off"):
             await c.auth.issue("billing", secret)
@@ -696,10 +696,10 @@ def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:
         cluster.partition([0, 1], [2])
         await cluster.sleep(10.0)
 
-        begun = cluster.now
+        started = cluster.now
         for _ in range(10):
             assert not await is_valid(c, ".".join([forged, *rest]))
-        assert cluster.now - begun < 2.0
+        assert cluster.now - started < 2.0
 
     run_cluster(scenario, 3, seed=11, settings=SETTINGS)
 

@@ -48,7 +48,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
             ]
             terms = [node.statistics().raft_term for node in cluster.nodes]
             leader, token = cluster.leader(), cluster[2].sync.owner("ledger")
-            begun = cluster.now
+            started = cluster.now
             versions: list[int] = []
             for number in range(5):
                 cluster.shift_wall_clock(number, HOUR if number % 2 else -HOUR)
@@ -67,7 +67,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
             for n in cluster.notes
             if isinstance(n.what, MemberDied | MemberSuspected | BecameLeader)
         ]
-        assert [n for n in wrong if n.at > begun] == []
+        assert [n for n in wrong if n.at > started] == []
 
     run_cluster(scenario, seed=6)
 
@@ -92,9 +92,9 @@ def test_lease_expiry_does_not_depend_on_wall_clocks() -> None:
             for number in range(5):
                 cluster.shift_wall_clock(number, jump * (-1) ** number)
             cluster.crash(0, silent=True)
-            begun = cluster.now
+            started = cluster.now
             async with cluster[1].sync.lock("ledger", ttl=2.0, wait=60.0):
-                waits.append(cluster.now - begun)
+                waits.append(cluster.now - started)
 
         run_cluster(scenario, seed=7)
         return waits[0]
@@ -160,7 +160,7 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
             nursery.start_soon(stall_in_config, cluster, versions)
             nursery.start_soon(stall_in_discovery, cluster, labels)
             nursery.start_soon(stall_in_control, cluster)
-            begun = cluster.now
+            started = cluster.now
             for number in range(120):
                 # Large values fill all buffers on the way to the stalled client.
                 value = {"number": number, "ballast": "x" * 20_000}
@@ -170,7 +170,7 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
                 assert overfilled_queues(cluster) == []
                 sizes = {q.name: q.size for q in cluster[1].statistics().queues}
                 clients.append(sizes["control.clients"])
-            assert cluster.now - begun < HOUR + 60.0
+            assert cluster.now - started < HOUR + 60.0
 
         # Both watches skipped to the latest state, and the stalled client was disconnected.
         assert versions == [1, 121]

@@ -46,13 +46,13 @@ def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> Non
         await cluster.sleep(0.1)
         bound = 3 * cluster.settings.raft.heartbeat_interval
         for number in range(5):
-            begun = cluster.now
+            started = cluster.now
             await cluster[number].config.set("limits.rate", number)
             await cluster.sleep(bound)
             for follower in followers:
                 seen, state = follower.seen[-1]
                 assert state.value == number
-                assert seen - begun <= bound
+                assert seen - started <= bound
             await cluster.sleep(0.25)
 
         # Each watch yields the initial state, followed by every change exactly once.
@@ -225,7 +225,7 @@ def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
 def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        begun = cluster[0].config._clock.wall()
+        started = cluster[0].config._clock.wall()
         followers = follow(cluster, "orders.limit")
         await cluster[0].config.set("orders", {"limit": 1, "kept": 1}, reason="launch")
         await cluster[1].config.set("other", 1)
@@ -256,8 +256,8 @@ def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
             assert everything[-1].details == "launch"
             assert config.audit(reverse=True, offset=1, limit=2) == everything[::-1][1:3]
             assert config.audit("other") == config.audit(author=cluster[1].name)[1:]
-            assert config.audit(until=begun - 1) == ()
-            assert config.audit(since=begun - 1) == everything
+            assert config.audit(until=started - 1) == ()
+            assert config.audit(since=started - 1) == everything
             assert config.history("orders") == cluster[0].config.history("orders")
 
     run_cluster(scenario, seed=7)
@@ -274,10 +274,10 @@ def test_reads_without_a_majority_are_marked_as_stale() -> None:
         cluster.partition([0, 1], [2, 3, 4])
         await cluster.sleep(5.0)
         await cluster[3].config.set("orders", 2)
-        begun = cluster.now
+        started = cluster.now
         with pytest.raises(NoQuorumError):
             await cluster[0].config.set("orders", 3, timeout=2.0)
-        assert cluster.now - begun <= 2.0 + 0.1
+        assert cluster.now - started <= 2.0 + 0.1
 
         states = [node.config.read("orders") for node in cluster.nodes]
         assert [(each.value, each.is_stale) for each in states] == [(1, True)] * 2 + [
@@ -311,9 +311,9 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
         assert sum(map(len, cluster.machines[0].memory_disk.seen().values())) <= 3 * len(state)
         cluster.crash(1)
         cluster.restart(1, disk=False)
-        begun = time.process_time()
+        started = time.process_time()
         await cluster.ready(within=5.0)
-        took = time.process_time() - begun
+        took = time.process_time() - started
         assert cluster[1].config._machine.snapshot() == state
         # This is the CPU time of both nodes, so only fail on a gross slowdown.
         print(f"a new node catches up in {took:.2f} s (budget: 5 s)")

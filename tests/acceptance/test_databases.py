@@ -200,7 +200,7 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
         orders = cluster[1].db.table("orders", Order, database="foo")
 
         async def fails() -> bool:
-            begun = cluster.now
+            started = cluster.now
             try:
                 await orders.read("o", timeout=1.0)
             except NoMemberError as error:
@@ -208,7 +208,7 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
             except (UnavailableError, UncertainError):
                 pass
             finally:
-                assert cluster.now < begun + 1.1
+                assert cluster.now < started + 1.1
             return False
 
         assert await fails()

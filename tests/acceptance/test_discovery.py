@@ -204,10 +204,10 @@ def test_reading_one_of_a_thousand_services_is_fast() -> None:
             lambda: len(discovery.services()) == 1000, 10.0, "all services are known"
         )
 
-        begun = time.perf_counter()
+        started = time.perf_counter()
         for service in range(1000):
             assert len(discovery.instances(f"service-{service % 4}-{service // 4}")) == 1
-        took = (time.perf_counter() - begun) / 1000
+        took = (time.perf_counter() - started) / 1000
 
         print(f"discovery.instances {took * 1e6:.2f} us (budget: 50 us)")
         assert took < 5e-3  # Only fail on a gross slowdown.

@@ -47,7 +47,7 @@ class Run(msgspec.Struct, frozen=True):
     machine: int
     value: Any
     event: Event[Any]
-    begun: float
+    started: float
     """The start of the invocation, in seconds of simulation time."""
 
 
@@ -141,10 +141,10 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
 
         async with d.event.topic("order.*", Order).subscribe() as events:
             id = await a.call(place, 1)
-            begun = cluster.now
+            started = cluster.now
             event = await anext(events)
             await cluster.wait_until(lambda: bool(group.runs), 0.05)
-            assert cluster.now - begun <= 0.05
+            assert cluster.now - started <= 0.05
         assert (event.value, event.id, event.origin) == (Order(1), id, "shop")
         assert (event.key, event.metadata, event.content_type) == ("", {}, "")
         assert abs(event.time - a._kernel.runtime.clock.wall()) < 0.1
@@ -217,14 +217,14 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
         last = await topic.publish(400, key=key_of(cluster, leader))
         assert 400 not in group.values, "its consumer is at its concurrency limit"
         cluster.crash(leader)
-        begun = cluster.now
+        started = cluster.now
 
         def all_handled() -> bool:
             done = {run.value for run in group.runs if run.machine != leader}
             return {*range(100, 401)} <= done
 
         await cluster.wait_until(all_handled, TTL + cluster.bounds.S + 2 * cluster.bounds.E)
-        assert cluster.now > begun
+        assert cluster.now > started
         again = Counter(run.value for run in group.runs if run.value >= 100)
         assert {value for value, count in again.items() if count > 1} == unacknowledged
         (found,) = await cluster[publisher].event.search("order.placed", reverse=True, limit=1)
@@ -430,7 +430,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
 
         runs = [run for run in group.runs if run.value.id == 7]
         assert [run.event.attempt for run in runs] == [1, 2, 3, 4, 5]
-        pauses = [later.begun - run.begun for run, later in pairwise(runs)]
+        pauses = [later.started - run.started for run, later in pairwise(runs)]
         assert [round(pause, 1) for pause in pauses] == [1.0, 2.0, 4.0, 8.0]
         wrong, failed = await events.search("order.*.dlq")
         assert failed.time - wrong.time > 15.0, "a dead letter is timestamped when it fails"

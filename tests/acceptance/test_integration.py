@@ -373,11 +373,11 @@ def test_cancelled_operations_on_paused_nodes_leak_nothing(seed: int) -> None:
 def test_all_waiters_return_when_the_node_is_ready() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.wait_until(lambda: len(cluster.nodes) == 3, 1.0)
-        begun = cluster.now
+        started = cluster.now
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(cluster[0].wait_ready, 30.0)
-        assert cluster.now - begun < 10.0
+        assert cluster.now - started < 10.0
 
     run_cluster(scenario, 3, seed=4)
 

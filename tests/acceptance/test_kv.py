@@ -336,7 +336,7 @@ def test_value_expires_on_every_node_within_a_tick(ttl: float) -> None:
         cluster.shift_wall_clock(1, 3600.0)
         cluster.shift_wall_clock(2, -3600.0)
         tick, latency = cluster.bounds.tick, 0.02
-        begun = cluster.now
+        started = cluster.now
         await bucket(cluster, 0).put("k", 7, ttl=ttl)
         put = cluster.now
 
@@ -346,12 +346,12 @@ def test_value_expires_on_every_node_within_a_tick(ttl: float) -> None:
                     asked = cluster.now
                     item = await bucket(cluster, number, consistency=consistency).read("k")
                     if item is None:
-                        assert cluster.now > begun + ttl - tick
+                        assert cluster.now > started + ttl - tick
                     else:
                         assert item.value == 7
                         assert asked < put + ttl + tick
                         assert item.expires is not None
-                        assert abs(begun + ttl - cluster.now - item.expires) < tick + latency
+                        assert abs(started + ttl - cluster.now - item.expires) < tick + latency
             await cluster.sleep(0.005)
         assert all(entry is not None and is_tombstone(entry) for entry in replicas(cluster, "k"))
         assert not await bucket(cluster, 3).exists("k")
@@ -390,19 +390,19 @@ def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
             20.0,
             "node 4 is seen dead",
         )
-        begun = cluster.now
+        started = cluster.now
         ttl = 12.0
         async with trio.open_nursery() as nursery:
             for value, key in enumerate(keys):
                 nursery.start_soon(put_with, bucket(cluster, value % 4), key, value, ttl)
-        slack = cluster.now - begun
+        slack = cluster.now - started
         await cluster.sleep(1.0)
         cluster.heal()
         cluster.start(5)
-        while cluster.now < begun + ttl + 1.0:
-            check_replicas(cluster, keys, begun + ttl, slack=slack)
+        while cluster.now < started + ttl + 1.0:
+            check_replicas(cluster, keys, started + ttl, slack=slack)
             await cluster.sleep(0.05)
-            if begun + ttl - 2.0 < cluster.now < begun + ttl - 1.0:
+            if started + ttl - 2.0 < cluster.now < started + ttl - 1.0:
                 assert core_of(cluster, 5).ring.slots_of(core_of(cluster, 5).me)
                 assert await bucket(cluster, 4).get(keys[seed]) == seed
                 for key in keys:
@@ -427,7 +427,7 @@ def test_ttl_does_not_depend_on_wall_clocks() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
-        begun = cluster.now
+        started = cluster.now
         await bucket(cluster, 0).put("k", 7, ttl=ttl)
         cluster.shift_wall_clock(0, hour)
         cluster.shift_wall_clock(1, -hour)
@@ -436,11 +436,11 @@ def test_ttl_does_not_depend_on_wall_clocks() -> None:
         await cluster.sleep(ttl / 4)
         item = await bucket(cluster, 2).read("k")
         assert item is not None
-        assert abs(begun + ttl - cluster.now - (item.expires or 0.0)) < 0.1
+        assert abs(started + ttl - cluster.now - (item.expires or 0.0)) < 0.1
 
-        await cluster.sleep(begun + ttl - 0.05 - cluster.now)
+        await cluster.sleep(started + ttl - 0.05 - cluster.now)
         assert [await bucket(cluster, n).get("k", consistency="one") for n in range(3)] == [7] * 3
-        await cluster.sleep(begun + ttl + 0.1 - cluster.now)
+        await cluster.sleep(started + ttl + 0.1 - cluster.now)
         assert [await bucket(cluster, n).get("k", consistency="one") for n in range(3)] == [
             None
         ] * 3

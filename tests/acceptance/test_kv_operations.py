@@ -66,7 +66,7 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
         async def client(number: int) -> None:
             things, chance = bucket(cluster, number % 5), Random(number)
             for turn in range(12):
-                begun = cluster.now
+                started = cluster.now
                 match chance.randrange(4):
                     case 0:
                         new = await things.incr("k")
@@ -83,7 +83,7 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
                         step = {"requires": found[-1] or None, "leaves": unique}
                     case 2:
                         item = await things.read("k")
-                        begun, unique = cluster.now, 1000 * (1 + number * 100 + turn)
+                        started, unique = cluster.now, 1000 * (1 + number * 100 + turn)
                         try:
                             await things.put("k", unique, if_version=item.version if item else 0)
                         except ConflictError:
@@ -91,7 +91,7 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
                         step = {"requires": item.value if item else None, "leaves": unique}
                     case _:
                         step = {"requires": await things.get("k")}
-                history.append(Step(begun=begun, ended=cluster.now, **step))  # type: ignore[arg-type]
+                history.append(Step(started=started, ended=cluster.now, **step))  # type: ignore[arg-type]
 
         async with trio.open_nursery() as nursery:
             for number in range(10):
@@ -200,7 +200,7 @@ def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
         await cluster.sleep(0.01)
         for name in names:
             await bucket(cluster, writer).put(name, 2)
-        assert len({*replicas(cluster, key)}) == len({*copies(cluster, unread)}) == 2
+        assert len({*replicas(cluster, key)}) == len({*replicas(cluster, unread)}) == 2
         cluster.heal()
         await cluster.wait_until(
             lambda: all(len(node.members()) == 5 for node in cluster.nodes), 10.0, "it is healed"
@@ -209,7 +209,7 @@ def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
         assert len({*replicas(cluster, key)}) == 2
         assert await bucket(cluster, stale).get(key) == 2
         assert await bucket(cluster, stale).get_many([other]) == {other: 2}
-        assert len({*replicas(cluster, key)}) == len({*copies(cluster, other)}) == 1
+        assert len({*replicas(cluster, key)}) == len({*replicas(cluster, other)}) == 1
         assert len({*replicas(cluster, unread)}) == 2
 
         await cluster.wait_until(
@@ -260,9 +260,9 @@ def test_multi_key_operations_batch_their_requests() -> None:
         assert await bucket(cluster, 1, consistency="one").get_many(values) == values
 
         cluster.crash(4, silent=True)
-        begun = cluster.now
+        started = cluster.now
         for number in range(4):
             assert await bucket(cluster, number).get_many(values) == values
-        assert cluster.now - begun < 1.0
+        assert cluster.now - started < 1.0
 
     run_cluster(scenario, seed=180)

@@ -89,11 +89,11 @@ async def known(cluster: Cluster, count: int) -> None:
 def test_calls_above_a_rate_limit_are_rejected_with_retry_after() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
-        load, begun = Load(cluster), cluster.now
+        load, started = Load(cluster), cluster.now
 
         await load.run({0: 300}, seconds=1.0)
 
-        assert 105 <= sum(time < begun + 1.0 for time in load.responses) <= 110
+        assert 105 <= sum(time < started + 1.0 for time in load.responses) <= 110
         assert len(load.rejected) == 300 - len(load.responses)
         assert all(error.facts["retry_after"] for error in load.rejected)
 
@@ -103,14 +103,14 @@ def test_calls_above_a_rate_limit_are_rejected_with_retry_after() -> None:
 def test_queued_calls_run_in_order_and_within_their_deadlines() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
-        load, begun = Load(cluster, timeout=0.5), cluster.now
+        load, started = Load(cluster, timeout=0.5), cluster.now
 
         await load.run({0: 1000}, seconds=0.1)
 
         # A burst of 10, then one every 10 ms until the deadlines expire.
         assert 55 <= len(load.responses) <= 72
         assert load.responses == sorted(load.responses)
-        assert load.responses[-1] - begun <= 0.62
+        assert load.responses[-1] - started <= 0.62
         # The last few may just miss their deadline.
         assert 97 <= len(load.rejected) + len(load.responses) <= 100
 

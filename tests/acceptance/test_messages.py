@@ -67,10 +67,10 @@ def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_mes
     async def scenario(cluster: Cluster) -> None:
         await wait_until_subscribed(cluster, 3)
         cluster.crash(1, silent=silent)
-        begun = cluster.now
+        started = cluster.now
         for id in range(2000):
             await cluster[0].publish("order.placed", Order(id))
-        assert cluster.now - begun < 0.5
+        assert cluster.now - started < 0.5
         await cluster.sleep(10.0)
         for id in range(2000, 2100):
             assert await cluster[0].publish("order.placed", Order(id)) == 3

@@ -32,10 +32,10 @@ async def call_from_all(cluster: Cluster) -> None:
     """Assert that calls are served in the caller's region, without cross-region latency."""
     for caller in range(len(ZONES)):
         for number in range(5):
-            begun = cluster.now
+            started = cluster.now
             machine, _ = await cluster[caller].call(AGAIN, number)
             assert region_of(ZONES[machine]) == region_of(ZONES[caller])
-            assert cluster.now - begun < 0.04
+            assert cluster.now - started < 0.04
 
 
 async def put(cluster: Cluster, machine: int, value: int) -> set[int]:

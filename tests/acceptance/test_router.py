@@ -99,8 +99,8 @@ def test_crash_of_another_node_does_not_delay_calls(victim: int, silent: bool) -
     run_cluster(scenario, 5, seed=2, services=work)
 
     assert calls.errors == []
-    pairs = zip(calls.begun, calls.took, strict=True)
-    late = [took for begun, took in pairs if begun >= crashed[0] and took > ROUND_TRIP_MAX]
+    pairs = zip(calls.started, calls.took, strict=True)
+    late = [took for started, took in pairs if started >= crashed[0] and took > ROUND_TRIP_MAX]
     if silent and victim in work.machines:
         # Calls already sent to the crashed instance are hedged after a moment.
         assert len(late) <= 20
@@ -135,8 +135,8 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
         assert all(isinstance(error, UnavailableError) for *_, error in calls.errors)
         # The budget's window is ten one-second buckets, so it holds for any nine seconds.
         for begin in range(21):
-            since = work.runs[0].begun + begin
-            repeated = [r for r in work.runs if r.call.attempt > 1 and 0 <= r.begun - since < 9.0]
+            since = work.runs[0].started + begin
+            repeated = [r for r in work.runs if r.call.attempt > 1 and 0 <= r.started - since < 9.0]
             assert len(repeated) <= RESERVE + share * (10 * RATE + 1)
         (benchmark,) = cluster[0].router.statistics().endpoints
         assert benchmark.retries == len(work.runs) - made > 0
@@ -168,12 +168,12 @@ def test_no_retry_runs_past_the_deadline() -> None:
             work.declining.clear()
             where.update(dict.fromkeys((1, 2, 3), behavior))
             for id in range(10):
-                begun = cluster.now
+                started = cluster.now
                 with pytest.raises(errors):
                     await cluster[0].call(AGAIN, id, timeout=0.25)
-                assert cluster.now - begun <= 0.25 + TICK
+                assert cluster.now - started <= 0.25 + TICK
                 await cluster.sleep(0.05)
-                assert all(run.ended <= begun + 0.25 + TICK for run in work.runs)
+                assert all(run.ended <= started + 0.25 + TICK for run in work.runs)
         assert any(run.call.attempt > 3 for run in work.runs)
 
     run_cluster(scenario, 4, seed=4, services=work, middleware=[work.middleware])
@@ -240,14 +240,14 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             return [(m.endpoint, m.before, m.after, m.wait) for m in found]
 
         async def outcome(remote: Any, id: int) -> object:
-            begun = cluster.now
+            started = cluster.now
             try:
                 return await node.call(remote, id)
             except CircuitOpenError as error:
                 rejected = error
             except UnavailableError as error:
                 return error.reason
-            assert (cluster.now, rejected.reason) == (begun, "open")
+            assert (cluster.now, rejected.reason) == (started, "open")
             return rejected.facts["retry_after"]
 
         # A success resets the count of consecutive failures.
@@ -382,9 +382,9 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        begun = cluster.now
+        started = cluster.now
         assert await outcome(cluster) == "NoMemberError unknown_service"
-        assert cluster.now == begun
+        assert cluster.now == started
 
         cluster.start(1)
         await cluster.wait_until(lambda: names(cluster, 0) == {"n1"}, 10.0)
@@ -394,15 +394,15 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
         work.declining[1] = fail_unavailable
         for _ in range(5):
             assert await outcome(cluster) == "UnavailableError taken"
-        begun = cluster.now
+        started = cluster.now
         assert await outcome(cluster) == "CircuitOpenError open"
-        assert cluster.now == begun
+        assert cluster.now == started
 
         await cluster.leave(1)
         await cluster.wait_until(lambda: names(cluster, 0) == set(), 10.0)
-        begun = cluster.now
+        started = cluster.now
         assert await outcome(cluster) == "NoMemberError none_usable"
-        assert cluster.now == begun
+        assert cluster.now == started
 
     async def machines(cluster: Cluster) -> None:
         for number in (0, 2, 3):
@@ -423,10 +423,10 @@ def test_call_fails_fast_when_all_circuit_breakers_are_open() -> None:
         for id in range(15):
             with pytest.raises(UnavailableError, match="nothing done"):
                 await cluster[0].call(ONCE, id)
-        begun, ran = cluster.now, len(work.runs)
+        started, ran = cluster.now, len(work.runs)
         with pytest.raises(CircuitOpenError) as rejected:
             await cluster[0].call(ONCE, 15)
-        assert (cluster.now, len(work.runs)) == (begun, ran)
+        assert (cluster.now, len(work.runs)) == (started, ran)
         after = rejected.value.facts["retry_after"]
         assert isinstance(after, float)
         assert 0.0 < after <= 1.5

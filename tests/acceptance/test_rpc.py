@@ -143,20 +143,20 @@ def test_concurrent_calls_are_batched_and_a_single_call_is_sent_immediately() ->
 
             calls._send = count
 
-        begun = cluster.now
+        started = cluster.now
         assert await cluster[0].call(BACK, b"alone") == ("n1", b"alone")
-        alone = cluster.now - begun
+        alone = cluster.now - started
         got: list[bytes] = []
 
         async def ask(number: int) -> None:
             got.append((await cluster[0].call(BACK, b"%d" % number))[1])
 
         assert sends == [1, 1]
-        begun = cluster.now
+        started = cluster.now
         async with trio.open_nursery() as nursery:
             for number in range(64):
                 nursery.start_soon(ask, number)
-        taken = cluster.now - begun
+        taken = cluster.now - started
 
         assert sorted(got) == sorted(b"%d" % number for number in range(64))
         assert max(sends) <= 64 // 2
@@ -209,12 +209,12 @@ def hops(number: int) -> tuple[Service, ...]:
     async def go() -> str:
         clock = microos.current_node()._kernel.runtime.clock
         left = current_call().deadline - clock.now()
-        begun = trio.current_time()
+        started = trio.current_time()
         try:
             await trio.sleep(0.2)
             return "the end" if number == 3 else await microos.current_node().call(onward)
         finally:
-            HOPS.append((service.name, left, begun, trio.current_time()))
+            HOPS.append((service.name, left, started, trio.current_time()))
 
     return (service,)
 
@@ -230,14 +230,14 @@ def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
         await cluster.wait_until(
             lambda: all(len(n.discovery.services()) == 3 for n in cluster.nodes), 5.0
         )
-        begun = cluster.now
+        started = cluster.now
 
         with pytest.raises((UncertainError, RemoteError)) as raised:
             await cluster[0].call(first, timeout=0.5)
 
         cause = root_cause(raised.value)
         assert (type(cause), cause.reason) == (UncertainError, "deadline")
-        assert cluster.now <= begun + 0.5 + TICK
+        assert cluster.now <= started + 0.5 + TICK
         await cluster.sleep(5.0)  # Long enough for any stray handler or retry to show up.
         left = {name: left for name, left, _, _ in HOPS}
         assert sorted(left) == ["hop1", "hop2", "hop3"]
@@ -245,7 +245,7 @@ def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
         assert 0.4 < left["hop1"] <= 0.5
         assert 0.2 < left["hop2"] <= 0.3
         assert 0.0 < left["hop3"] <= 0.1
-        assert all(ended <= begun + 0.5 + TICK for *_, ended in HOPS)
+        assert all(ended <= started + 0.5 + TICK for *_, ended in HOPS)
         assert all(node.router.statistics().endpoints[0].retries == 0 for node in cluster.nodes[:3])
 
     run_cluster(scenario, 4, seed=seed, services=hops)
@@ -343,8 +343,8 @@ def test_each_attempt_uses_another_instance_after_a_jittered_backoff() -> None:
             assert sorted(run.machine for run in runs) == [1, 2, 3]
             assert [run.call.attempt for run in runs] == [1, 2, 3]
             # The first retry is immediate, and the second follows a jittered backoff.
-            assert runs[1].begun - runs[0].ended <= ROUND_TRIP_MAX
-            pauses.append(runs[2].begun - runs[1].ended)
+            assert runs[1].started - runs[0].ended <= ROUND_TRIP_MAX
+            pauses.append(runs[2].started - runs[1].ended)
 
     run_cluster(scenario, 4, seed=9, services=work, middleware=[work.middleware])
 
@@ -431,7 +431,7 @@ def test_cancelled_call_cancels_its_handler_within_a_round_trip() -> None:
             await cluster[0].call(ONCE, 1, timeout=60.0)
         await cluster.sleep(ROUND_TRIP_MAX)
         (run,) = work.runs
-        assert run.ended - run.begun <= 0.5 + ROUND_TRIP_MAX
+        assert run.ended - run.started <= 0.5 + ROUND_TRIP_MAX
 
     run_cluster(scenario, 2, seed=30, services=work)
 
@@ -562,12 +562,12 @@ def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)
         for remote, arguments, error, reason in tries:
-            begun = cluster.now
+            started = cluster.now
             with pytest.raises(error) as rejected:
                 await cluster[0].call(remote, *arguments)
             assert type(rejected.value) is error
             assert rejected.value.reason == reason
-            assert cluster.now - begun <= ROUND_TRIP_MAX
+            assert cluster.now - started <= ROUND_TRIP_MAX
         assert work.runs == []
         assert await cluster[0].call(ONCE, 1) == (1, 1)
 
@@ -639,7 +639,7 @@ def runs_at(work: Work, machine: int) -> int:
 def test_half_open_connection_is_detected(both: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        begun = cluster.now
+        started = cluster.now
         cluster.rules.cut("n1", "n0")
         if both:
             cluster.rules.cut("n0", "n1")
@@ -651,7 +651,7 @@ def test_half_open_connection_is_detected(both: bool) -> None:
                 and isinstance(note.what, LinkLost)
                 and note.what.node_id == peer
                 for note in cluster.notes
-                if note.at >= begun
+                if note.at >= started
             )
 
         bound = IDLE_BEFORE_PROBE + PROBE_WAIT + 0.1

@@ -182,9 +182,9 @@ def test_slow_reader_applies_backpressure_only_to_its_producer() -> None:
             await cluster.sleep(1.0)
             yielded = feed.yielded
             assert yielded <= limits.STREAM_WINDOW_ITEMS + 4 * limits.STREAM_BATCH_ITEMS
-            begun = cluster.now
+            start_time = cluster.now
             assert await node.call(feed.total, 0, numbers(5000)) == sum(range(5000))
-            assert cluster.now - begun < 1.0
+            assert cluster.now - start_time < 1.0
             assert feed.yielded == yielded
 
             for _ in range(yielded):
@@ -196,9 +196,9 @@ def test_slow_reader_applies_backpressure_only_to_its_producer() -> None:
 
 def test_items_arrive_while_the_producer_waits() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
-        begun = cluster.now
+        start_time = cluster.now
         async for number in cluster[0].call(feed.tick):
-            assert cluster.now - begun <= 0.5 * number + ROUND_TRIP_MAX
+            assert cluster.now - start_time <= 0.5 * number + ROUND_TRIP_MAX
             if number == 50:
                 break
 
@@ -312,12 +312,12 @@ def test_reader_that_stops_reading_ends_its_stream_with_an_error() -> None:
 
 def test_deadline_ends_a_stream() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
-        begun, got = cluster.now, []
+        start_time, got = cluster.now, []
         with pytest.raises(UncertainError, match=r"feed\.tick: node 'n1' did not .* within 1.8 s"):
             async for number in cluster[0].call(feed.tick, timeout=1.8):
                 got.append(number)
         assert got == [0, 1, 2, 3]
-        assert cluster.now - begun < 1.9
+        assert cluster.now - start_time < 1.9
 
     run(scenario)
 

@@ -164,11 +164,11 @@ def test_lock_waiters_time_out_and_are_served_in_order() -> None:
                 with pytest.raises(UnavailableError) as taken:
                     async with cluster[1].sync.lock("ledger", wait=0):
                         pass
-                begun = cluster.now
+                started = cluster.now
                 with pytest.raises(UnavailableError) as late:
                     async with cluster[2].sync.lock("ledger", wait=1.5):
                         pass
-                waited = cluster.now - begun
+                waited = cluster.now - started
                 for place in range(6):
                     nursery.start_soon(wait_for_lock, cluster, place)
                     await cluster.sleep(0.1)
@@ -221,13 +221,13 @@ def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majorit
         cluster.crash(2)
         # Writes raise UncertainError until the leader notices that it has lost its quorum.
         await cluster.sleep(2 * cluster.bounds.E)
-        begun = cluster.now
+        started = cluster.now
         with pytest.raises(NoQuorumError):
             await cluster[0].config.set("ledger.total", 3, timeout=2.0)
         with pytest.raises(NoQuorumError):
             async with cluster[1].sync.lock("ledger", wait=2.0):
                 pass
-        assert cluster.now - begun <= 4.0 + 2 * cluster.bounds.tick
+        assert cluster.now - started <= 4.0 + 2 * cluster.bounds.tick
         assert cluster[0].config.get("ledger.total") == 2
 
         for number in (2, 3, 4):

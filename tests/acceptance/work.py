@@ -36,7 +36,7 @@ class Run(msgspec.Struct, eq=False):
     machine: int
     id: int
     call: Call
-    begun: float
+    started: float
     """The start of the invocation, in seconds of simulation time."""
     ended: float = inf
 
@@ -139,7 +139,7 @@ class Calls:
     def __init__(self) -> None:
         self.took: list[float] = []
         """The latency of each successful call, in seconds."""
-        self.begun: list[float] = []
+        self.started: list[float] = []
         """The start of each successful call, in seconds of simulation time."""
         self.errors: list[tuple[float, int, MicroosError]] = []
         """The (start time, calling machine, exception) of each failed call."""
@@ -170,12 +170,12 @@ class Calls:
                 await cluster.sleep(1.0 / rate)
 
     async def _call(self, cluster: Cluster, caller: int, id: int, timeout: float) -> None:
-        begun = cluster.now
+        started = cluster.now
         try:
             _, responded = await cluster[caller].call(AGAIN, id, timeout=timeout)
         except MicroosError as error:
-            self.errors.append((begun, caller, error))
+            self.errors.append((started, caller, error))
         else:
             assert responded == id
-            self.begun.append(begun)
-            self.took.append(cluster.now - begun)
+            self.started.append(started)
+            self.took.append(cluster.now - started)

@@ -83,10 +83,10 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
         await cluster.sleep(0.05)  # Some calls are in flight.
         began = cluster.now
         await cluster.wait_until(
-            lambda: {run.machine for run in shop.runs if run.begun >= began} == machines, 5.0
+            lambda: {run.machine for run in shop.runs if run.started >= began} == machines, 5.0
         )
         await cluster.sleep(0.5)
-        assert {run.machine for run in shop.runs if run.begun >= began} == machines
+        assert {run.machine for run in shop.runs if run.started >= began} == machines
 
     async def scenario(cluster: Cluster) -> None:
         everyone = {*shop.machines}

@@ -172,14 +172,14 @@ def test_route_splits_calls_and_explains_the_router(microos: Run) -> None:
     changed = microos("route", "orders", "1.1=10%", "--json")
     listed = microos("route", "payments")
     explained = data(microos("route", "explain", "orders.place", "--json"))
-    result = data(microos("route", "orders", "--clear", "--json"))
+    cleared = data(microos("route", "orders", "--clear", "--json"))
     wrong = microos("route", "orders", "1.1=110%")
 
     assert json.loads(changed.stdout) == [{"service": "orders", "version": "1.1", "share": "10%"}]
     assert changed.stderr == "orders has no instance of version 1.1 yet; it has 1.0\n"
     assert (listed.returncode, "orders" in listed.stdout) == (0, False)
     assert [(row["node"], row["version"]) for row in explained] == [("shop", "1.0")]
-    assert result == []
+    assert cleared == []
     assert (wrong.returncode, "1.9=10%" in wrong.stderr) == (2, True)
 
 

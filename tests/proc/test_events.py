@@ -19,7 +19,7 @@ from tests.proc.processes import CLUSTER, TIMEOUT, Process, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-PROGRAM = Path(sys.executable).with_name("microos")
+CLI = Path(sys.executable).with_name("microos")
 
 Run = Callable[[str], tuple[int, list[str], str]]
 
@@ -64,7 +64,7 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
     assert line.endswith(' order.paid "cash" key=o-1 origin=a')
 
     with subprocess.Popen(
-        [PROGRAM, "event", "tail", "order.placed", "--since", "2026-01-01", "--json"],
+        [CLI, "event", "tail", "order.placed", "--since", "2026-01-01", "--json"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

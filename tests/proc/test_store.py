@@ -19,7 +19,7 @@ from tests.proc.processes import TIMEOUT, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-PROGRAM = Path(__file__).with_name("store_node.py")
+SCRIPT = Path(__file__).with_name("store_node.py")
 COMMAND = str(Path(sys.executable).with_name("microos"))
 
 
@@ -29,7 +29,7 @@ class StoreNode:
     def __init__(self, name: str, port: int, seeds: str, *kind: str) -> None:
         self.name = name
         self._process = subprocess.Popen(
-            [sys.executable, PROGRAM, name, f"127.0.0.1:{port}", seeds, *kind],
+            [sys.executable, SCRIPT, name, f"127.0.0.1:{port}", seeds, *kind],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
