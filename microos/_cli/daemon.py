@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run `microos-node` and exit with one of the codes in `_cli/exits.py`."""
     arguments = sys.argv[1:] if arguments is None else arguments
     if (index := _find_subcommand(arguments, "recover")) is not None:
-        from microos._cli import recover  # Rarely needed.
+        from microos._cli import recover  # It imports trio, which is slow.
 
         sys.exit(recover.main([*arguments[:index], *arguments[index + 1 :]]))
     options = parser().parse_args(arguments)

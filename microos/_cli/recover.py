@@ -9,14 +9,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from stat import S_ISREG
-from typing import TYPE_CHECKING
+
+import trio
 
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
+from microos._cluster.formation.recovery import RecoveryReport
+from microos._node.recover import recover
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import MicroosError, SettingsError
-
-if TYPE_CHECKING:
-    from microos._cluster.formation.recovery import RecoveryReport
 
 PROGRAM = "microos-node recover"
 
@@ -62,10 +62,6 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str]) -> int:
     """Run the command and return an exit code (see `_cli/exits.py`)."""
     options = parser().parse_args(arguments)
-    # Imported here because trio and the node are slow to import, and `--help` doesn't need them.
-    import trio
-
-    from microos._node.recover import recover
 
     def run(*, confirmed: bool) -> RecoveryReport:
         return trio.run(partial(recover, options.data_dir, confirmed=confirmed))

@@ -341,10 +341,8 @@ class Traces(Handle):
 
     async def _serve_match(self, call: IncomingCall) -> bytes:
         prefix = _decode_prefix(call.body)
-        known = {*self._index, *self._recorder.trace_ids()}
-        return encode(
-            sorted(id for id in known if id.startswith(prefix))[: limits.TRACE_RESULTS_MAX]
-        )
+        known = sorted({*self._index, *self._recorder.trace_ids()})
+        return encode([id for id in known if id.startswith(prefix)][: limits.TRACE_RESULTS_MAX])
 
     async def _collect(self, ids: list[str], timeout: float) -> tuple[list[Span], tuple[str, ...]]:
         responses, missing = await call_all(self._kernel, SPANS, encode(ids), list[Span], timeout)

@@ -251,7 +251,7 @@ def test_recovery_asks_for_confirmation(
         runs.append(confirmed)
         return MagicMock()
 
-    monkeypatch.setattr("microos._node.recover.recover", fake_recover)
+    monkeypatch.setattr(recover, "recover", fake_recover)
     monkeypatch.setattr(sys, "stdin", stdin)
 
     assert recover.main(["--data-dir", str(tmp_path), *option.split()]) == code
