@@ -64,7 +64,7 @@ _in_caller: set[int] = set()
 
 class _Caller(threading.local):
     front_end: Any = None
-    """The bridge of the proxy whose method is currently executing in this thread."""
+    """The front end of the proxy whose method is currently executing in this thread."""
 
 
 _caller = _Caller()
@@ -81,7 +81,7 @@ def runs_in_caller(call: Coroutine[Any, Any, Any]) -> bool:
     return id(getattr(call, "cr_code", None)) in _in_caller
 
 
-def call_with_bridge(
+def call_with_front_end(
     front_end: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
 ) -> R:
     """Call a function in this thread, routing its `in_node` calls through `front_end`."""

@@ -209,7 +209,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     if node._portal.is_in_node_thread():
         return await coroutine
-    # The node's own bridge won't do, because an async Django or Flask view has a blocking node.
+    # The node's own front end won't do, because async Django and Flask views have a blocking node.
     # The import is deferred because trio applications don't need asyncio.
     from microos._portal.event_loop import run_from_any_loop
 

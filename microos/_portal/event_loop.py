@@ -24,7 +24,7 @@ from typing import Any
 import trio
 
 from microos._base import forks
-from microos._base.handle import Handle, call_with_bridge, runs_in_caller
+from microos._base.handle import Handle, call_with_front_end, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
 from microos._portal.portal import Portal, PortalRequest
@@ -166,7 +166,7 @@ class AsyncioFrontEnd(FrontEnd):
         outcome = None
         while True:
             try:
-                for_node = call_with_bridge(self, resume, outcome)
+                for_node = call_with_front_end(self, resume, outcome)
             except StopIteration as ended:
                 return ended.value
             try:

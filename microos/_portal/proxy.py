@@ -5,8 +5,8 @@
       └────┴──────┴ proxies, created on first use
 
 A proxy exposes the attributes and methods of its handle (`_base/handle.py`), so every feature has
-the same interface in every front end. Only the way of waiting for a result differs: `AsyncioFrontEnd`
-returns an awaitable, while `BlockingFrontEnd` blocks the calling thread.
+the same interface in every front end. Only the way of waiting for a result differs:
+`AsyncioFrontEnd` returns an awaitable, while `BlockingFrontEnd` blocks the calling thread.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import trio
 
 from microos._base import forks
 from microos._base.exceptions import report_incomplete_shutdown
-from microos._base.handle import Handle, call_with_bridge, is_thread_safe
+from microos._base.handle import Handle, call_with_front_end, is_thread_safe
 from microos._portal.portal import Portal
 from microos.errors import ShutdownError
 
@@ -212,7 +212,7 @@ def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]
             arguments = tuple([front_end.to_node(argument) for argument in arguments])
         if is_safe_here:
             return to_application(
-                call_with_bridge(front_end, method, *arguments, **options), front_end
+                call_with_front_end(front_end, method, *arguments, **options), front_end
             )
         return to_application(
             front_end.run_now(functools.partial(method, *arguments, **options)), front_end

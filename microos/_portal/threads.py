@@ -24,7 +24,7 @@ import trio
 
 from microos._base import forks, limits
 from microos._base.exceptions import mark_as_request_error
-from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_caller
+from microos._base.handle import Handle, call_depth, call_with_front_end, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, PortalRequest, interruption_error
 from microos._portal.proxy import (
@@ -217,7 +217,7 @@ class BlockingFrontEnd(FrontEnd):
         outcome = None
         while True:
             try:
-                for_node = call_with_bridge(self, resume, outcome)
+                for_node = call_with_front_end(self, resume, outcome)
             except StopIteration as ended:
                 return ended.value
             try:

@@ -52,7 +52,7 @@ from microos.ring.entry import (
     version_to_int,
     visible_version_of,
 )
-from microos.ring.find import ScanPage
+from microos.ring.scan import ScanPage
 
 K = TypeVar("K", bound=str | bytes)
 T = TypeVar("T")

@@ -32,7 +32,7 @@ from microos.ring.entry import (
     version_of,
     version_to_int,
 )
-from microos.ring.find import ScanPage
+from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
 
 T = TypeVar("T")

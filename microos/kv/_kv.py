@@ -21,8 +21,8 @@ from microos.kv._losses import DataLoss, DataLossMachine
 from microos.kv._ring_bucket import RingBucket
 from microos.ring.core import StoreCore
 from microos.ring.epochs import DecommissionOwners
-from microos.ring.find import ScanPage
 from microos.ring.ring import Ring
+from microos.ring.scan import ScanPage
 from microos.ring.store import SEPARATOR
 
 T = TypeVar("T")

@@ -17,9 +17,9 @@ from microos.kv._durable_machine import DurableNames
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
 from microos.ring.entry import EVICTABLE
-from microos.ring.find import ScanPage
 from microos.ring.get import UNDECIDED
 from microos.ring.ring import seed_of, slot_of
+from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
 
 T = TypeVar("T")

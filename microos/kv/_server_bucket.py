@@ -48,7 +48,7 @@ from microos.ring.entry import (
     version_of,
     version_to_int,
 )
-from microos.ring.find import ScanPage
+from microos.ring.scan import ScanPage
 
 R = TypeVar("R")
 T = TypeVar("T")

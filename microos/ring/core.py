@@ -39,7 +39,6 @@ from microos.ring.entry import (
     writer_of,
 )
 from microos.ring.fast_path import ReadBatcher, SlotRouteCache, WriteBatcher
-from microos.ring.find import ScanOperation
 from microos.ring.get import UNDECIDED, GetOperation
 from microos.ring.get_many import GetManyOperation
 from microos.ring.messages import (
@@ -67,6 +66,7 @@ from microos.ring.relay import (
 )
 from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner, Ring
+from microos.ring.scan import ScanOperation
 from microos.ring.slot_transfer import RingResponseHandler, SlotHandover
 from microos.ring.store import EntryStore
 from microos.ring.transit import TransitClock

@@ -344,7 +344,7 @@ class EndpointView:
             only: Restricts which instances may be chosen.
             tried: Maps the nodes already tried to whether they responded. Untried nodes are
                 preferred, followed by those that responded.
-            drained: Nodes that declined the call and must not be chosen.
+            declined: Nodes that declined the call and must not be chosen.
 
         Raises:
             NoMemberError: If no instance is known, or none matches `only`.

@@ -55,7 +55,6 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.arrivals import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 from microos.rpc.effects import (
     NO_EFFECTS,
     CallArrived,
@@ -84,6 +83,7 @@ from microos.rpc.messages import (
     decode_frame,
 )
 from microos.rpc.peer_clock import PeerClock
+from microos.rpc.reassembly import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 
 FOREVER = FOREVER_MS / 1000.0
 """Calls with more than this many seconds remaining are sent without a deadline."""

@@ -60,7 +60,7 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
             counted = cluster.count_frames()
             for number in range(100):
                 if picking:
-                    found = endpoint.choose(float(number), tried={}, drained={})
+                    found = endpoint.choose(float(number), tried={}, declined={})
                     assert found is not None
                     picked[found.node_id] = None
                 await cluster.sleep(0.01)

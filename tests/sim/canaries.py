@@ -717,7 +717,7 @@ CANARIES = (
     Canary(
         name="skips-keys-that-another-owner-has",
         breaks="A scan page extends past the last key that some owners returned.",
-        module="microos.ring.find",
+        module="microos.ring.scan",
         text="if name <= min(ends)",
         replacement="if name <= max(ends)",
         scenario="scanned",

@@ -46,13 +46,13 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.arrivals import ReassemblyTotal
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, CallSent, Event
 from microos.rpc.messages import (
     DEPTH_SHIFT,
     ResponseFrame,
 )
+from microos.rpc.reassembly import ReassemblyTotal
 
 Send = Callable[[NodeId, Sequence[bytes]], int]
 """Passes frames to the links, and returns how many were accepted."""

@@ -12,9 +12,9 @@ import trio
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls.outgoing import FailIfPeerDead, Outcome
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
-from microos.rpc.arrivals import ReassemblyTotal
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived
+from microos.rpc.reassembly import ReassemblyTotal
 
 
 class PendingCall(msgspec.Struct):

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from microos._base import limits
 from microos.errors import RemoteProtocolError
-from microos.rpc.arrivals import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 from microos.rpc.messages import ChunkFrame, ResponseFrame
+from microos.rpc.reassembly import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 
 
 def begun(size: int = 6, body: bytes = b"ab") -> BodyReassembler[ResponseFrame]:
