@@ -33,7 +33,7 @@ class AccessControl:
         if not count:
             if len(self.denials) >= limits.DENIAL_KINDS_MAX:
                 self.denials.clear()
-            self._telemetry.note("access", denial)
+            self._telemetry.emit("access", denial)
         self.denials[denial] = (count + 1, self._runtime.clock.wall())
 
     def until_rules_change(self) -> AbstractContextManager[object]:

@@ -105,9 +105,9 @@ class Kernel:
             self.tasks.on_start(self.admission.run)
         self.tasks.on_start(self.quorum_probe.run)
         # A new leader may have a different primary secret.
-        self.telemetry.follow(BecameLeader, self.reencryption.start)
+        self.telemetry.subscribe(BecameLeader, self.reencryption.start)
         watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
-        self.telemetry.follow(LinkLost, watch.link_lost)
+        self.telemetry.subscribe(LinkLost, watch.link_lost)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""
@@ -115,7 +115,7 @@ class Kernel:
         self.tasks.attach(nursery)
         log = local.recovered_log
         recovered = await self._role.replay(log) if log is not None else None
-        self.telemetry.note("node", NodeOpened(self.node_id, self.name, str(local.address)))
+        self.telemetry.emit("node", NodeOpened(self.node_id, self.name, str(local.address)))
         members.adverts.begin()
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)

@@ -126,10 +126,10 @@ class NodeReadiness:
         reason = "; ".join([*problems, group.reason()])
         return reason if is_ready else f"not in the group yet: {reason}"
 
-    def report_disk(self, note: DiskFull | DiskWritable) -> None:
+    def report_disk(self, diagnostic: DiskFull | DiskWritable) -> None:
         """Report whether the disk has room for a new log."""
-        self.disk_problem = note.reason if isinstance(note, DiskFull) else ""
-        self._telemetry.note("node", note)
+        self.disk_problem = diagnostic.reason if isinstance(diagnostic, DiskFull) else ""
+        self._telemetry.emit("node", diagnostic)
 
     async def poll_conditions(self) -> None:
         """Poll the readiness conditions, so that they latch even if no probe checks them."""
@@ -138,7 +138,7 @@ class NodeReadiness:
         while reason := self.missing_data():
             if self._clock.now() >= report_at and self._members.health.phase == "ready":
                 report_at = self._clock.now() + LOG_WAITING_AFTER
-                self._telemetry.note("node", AwaitingData(reason))
+                self._telemetry.emit("node", AwaitingData(reason))
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
@@ -154,7 +154,7 @@ class NodeReadiness:
             ):  # Storage problems are logged elsewhere.
                 has_problem = not self._log.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
-                    self._telemetry.note("node", NodeNotReady(reason))
+                    self._telemetry.emit("node", NodeNotReady(reason))
                     logged = reason
 
     def _seed_problems(self) -> list[str]:

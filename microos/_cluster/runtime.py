@@ -74,15 +74,17 @@ def system(
     def stream(consumer: str) -> RandomSource:
         return random.Random(f"{consumer}/{os.urandom(16).hex()}")
 
-    def observed(source: str, note: object) -> None:
+    def observed(source: str, diagnostic: object) -> None:
         try:
-            observe(source, note)
+            observe(source, diagnostic)
         except Exception:
             counters["observe.failures"] += 1
             if counters["observe.failures"] == 1:
                 with suppress(Exception):  # A logging handler can raise too.
                     logging.getLogger("microos").exception(
-                        "observe(%r, %r) raised; further errors are only counted", source, note
+                        "observe(%r, %r) raised; further errors are only counted",
+                        source,
+                        diagnostic,
                     )
 
     return Runtime(

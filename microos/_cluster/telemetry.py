@@ -29,12 +29,12 @@ class NodeTelemetry:
             runtime.clock.timer, runtime.clock.wall, runtime.random("trace"), local.settings.trace
         )
 
-    def note(self, source: str, note: object) -> None:
+    def emit(self, source: str, diagnostic: object) -> None:
         """Report a diagnostic event, and pass it to its subscribers."""
-        self._runtime.observe(source, note)
-        self.publish(note)
+        self._runtime.observe(source, diagnostic)
+        self.publish(diagnostic)
 
-    def follow(self, kind: type[T], callback: Callable[[T], None]) -> None:
+    def subscribe(self, kind: type[T], callback: Callable[[T], None]) -> None:
         """Call `callback` with each diagnostic event or state machine event of this exact type."""
         self._followers.setdefault(kind, []).append(callback)
 

@@ -92,7 +92,7 @@ class NodeTransport:
             address_of=lambda node_id: self.gossip.address_of(node_id),
             on_frame=self._frame,
             on_calls=self.calls.receive,
-            on_note=self._on_link_diagnostic,
+            on_diagnostic=self._on_link_diagnostic,
             on_error=self._telemetry.internal_error,
             admit=self._admit,
             tls_factory=self._create_tls(),
@@ -133,7 +133,7 @@ class NodeTransport:
             udp=local.udp,
             links=self.links,
             keyring=self._keyring,
-            on_note=self._on_gossip_diagnostic,
+            on_diagnostic=self._on_gossip_diagnostic,
             on_error=self._telemetry.internal_error,
         )
 
@@ -180,8 +180,8 @@ class NodeTransport:
         address = str(hello.address)
         self._other_clusters[theirs] = self._clock.now(), f"{hello.name} ({address})"
         if is_new:
-            note = OtherClusterRejected(ours.hex(), theirs.hex(), hello.name, address)
-            self._telemetry.note("node", note)
+            diagnostic = OtherClusterRejected(ours.hex(), theirs.hex(), hello.name, address)
+            self._telemetry.emit("node", diagnostic)
         return "other_cluster"
 
     def _frame(self, channel: Channel, node_id: NodeId, boot: BootId, body: bytes) -> None:
@@ -198,29 +198,29 @@ class NodeTransport:
         else:
             self._counters["frames.too_early"] += 1
 
-    def _on_link_diagnostic(self, note: LinkDiagnostic) -> None:
-        match note:
+    def _on_link_diagnostic(self, diagnostic: LinkDiagnostic) -> None:
+        match diagnostic:
             case LinkUp():
-                self.calls.link_up(note.node_id, note.boot, note.service)
+                self.calls.link_up(diagnostic.node_id, diagnostic.boot, diagnostic.service)
             case LinkLost():
-                self.gossip.link_lost(note.node_id, note.boot, note.clean)
-                self.calls.link_lost(note.node_id, note.boot)
+                self.gossip.link_lost(diagnostic.node_id, diagnostic.boot, diagnostic.clean)
+                self.calls.link_lost(diagnostic.node_id, diagnostic.boot)
             case DialFailed():
-                self.calls.dial_failed(note.node_id, note.outcome)
-            case DuplicateNodeId() if note.is_older and not self._is_copy:
+                self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
+            case DuplicateNodeId() if diagnostic.is_older and not self._is_copy:
                 self._is_copy = True
-                self._tasks.spawn(lambda: self._exit_as_duplicate(note.address))
+                self._tasks.spawn(lambda: self._exit_as_duplicate(diagnostic.address))
             case ForeignTraffic():
                 self._counters["links.foreign"] += 1
-        self._telemetry.note("links", note)
+        self._telemetry.emit("links", diagnostic)
 
-    def _on_gossip_diagnostic(self, note: object) -> None:
-        match note:
+    def _on_gossip_diagnostic(self, diagnostic: object) -> None:
+        match diagnostic:
             case MemberDied():
-                self.calls.died(note.node_id)
+                self.calls.died(diagnostic.node_id)
             case MemberJoined() | MemberRestarted() | MemberRefuted():
-                self.links.reset_backoff(note.node_id)
-        self._telemetry.note("gossip", note)
+                self.links.reset_backoff(diagnostic.node_id)
+        self._telemetry.emit("gossip", diagnostic)
 
     async def _exit_as_duplicate(self, original: Address) -> None:
         """Stop this process without leaving, because the node itself lives on elsewhere."""

@@ -99,7 +99,7 @@ class LinkManager:
         on_frame: Called synchronously with (channel, node_id, boot, body) for each frame, in order.
             Raising `RemoteProtocolError` closes the link.
         on_calls: Like `on_frame`, but called with (node_id, boot, bodies) for a run of RPC frames.
-        on_note: Called with each diagnostic event, after the change that it reports.
+        on_diagnostic: Called with each diagnostic event, after the change that it reports.
         on_error: Called with ("links", exception) after an unexpected exception, which closes only
             the affected connection.
         on_control: Serves a CLI connection. If None, such connections are rejected.
@@ -119,7 +119,7 @@ class LinkManager:
     address_of: Callable[[NodeId], Address | None]
     on_frame: Callable[[Channel, NodeId, BootId, bytes], None]
     on_calls: Callable[[NodeId, BootId, list[bytes]], None]
-    on_note: Callable[[LinkDiagnostic], None]
+    on_diagnostic: Callable[[LinkDiagnostic], None]
     on_error: Callable[[str, Exception], None]
     on_control: Callable[[ByteStream], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
@@ -251,7 +251,7 @@ class LinkManager:
         boot = peer.link.boot
         peer.close(reason)
         self._drop_outbox(peer)
-        self.on_note(LinkLost(node_id, boot, clean=True))
+        self.on_diagnostic(LinkLost(node_id, boot, clean=True))
 
     def reset_backoff(self, node_id: NodeId) -> None:
         """Reset the dial backoff for a node that gossip has found to be alive."""
@@ -472,7 +472,7 @@ class LinkManager:
             peer.dial_failed(address, self.clock.now(), self.random)
         self._drop_outbox(peer)
         if result.outcome != "ok":
-            self.on_note(DialFailed(peer.node_id, address, result.outcome))
+            self.on_diagnostic(DialFailed(peer.node_id, address, result.outcome))
 
     async def _connect(self, address: Address, node_id: NodeId | None) -> DialResult:
         """Dial and perform the handshake. The connection becomes the link if there is none."""
@@ -574,7 +574,7 @@ class LinkManager:
             rejection = "self"
             if hello.boot != me.boot:
                 # The peer measured its age first, so at most one of us sees the other as older.
-                self.on_note(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
+                self.on_diagnostic(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
         elif not is_valid_address(hello.address):
             rejection = "address"
         else:
@@ -608,9 +608,11 @@ class LinkManager:
         ended = peer.add_link(link)
         if ended is not None:
             self.counters["links.lost"] += 1
-            self.on_note(LinkLost(ended.node_id, ended.boot, clean=False))
+            self.on_diagnostic(LinkLost(ended.node_id, ended.boot, clean=False))
         if is_first or ended is not None:
-            self.on_note(LinkUp(link.node_id, link.boot, link.address, inbound, hello.service))
+            self.on_diagnostic(
+                LinkUp(link.node_id, link.boot, link.address, inbound, hello.service)
+            )
         return link
 
     def _cross_check(self, link: PeerLink) -> None:
@@ -689,7 +691,7 @@ class LinkManager:
             peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += not link.is_clean
         self._drop_outbox(peer)
-        self.on_note(LinkLost(link.node_id, link.boot, link.is_clean))
+        self.on_diagnostic(LinkLost(link.node_id, link.boot, link.is_clean))
 
     def _peer(self, node_id: NodeId) -> Peer:
         peer = self._peers.get(node_id)
@@ -735,7 +737,7 @@ class LinkManager:
         if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
             return
         self._sources[source.host] = now + FOREIGN_INTERVAL
-        self.on_note(ForeignTraffic(source, what))
+        self.on_diagnostic(ForeignTraffic(source, what))
 
     def _report_exhausted(self) -> None:
         """Count and occasionally report a connection rejected to save file descriptors."""
@@ -743,7 +745,7 @@ class LinkManager:
         now = self.clock.now()
         if now >= self._exhausted_until:
             self._exhausted_until = now + FOREIGN_INTERVAL
-            self.on_note(FilesExhausted())
+            self.on_diagnostic(FilesExhausted())
 
     def _report_error(self, error: Exception) -> None:
         self.counters["links.failures"] += 1

@@ -96,7 +96,7 @@ async def backup(
         empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
         state += empty.snapshot_only(BUCKET_MACHINES)
     elif not has_log and stale:  # The last resort if every log replica has been lost.
-        node.telemetry.note("node", BackupIncomplete(tuple(sorted(buckets.names))))
+        node.telemetry.emit("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:
         raise UnavailableError(
             f"node {node.name!r} is an observer and doesn't hold the durable buckets; back up a "

@@ -78,7 +78,7 @@ class AuthDriver(Handle):
         identity = await self.issuer.verify(token)
         self._access.check_command(operation, identity, scope, over_http=True)
         if changes:
-            self._kernel.telemetry.note(
+            self._kernel.telemetry.emit(
                 "auth", HttpChangeAuthorized(identity.name, operation, changes)
             )
         return identity

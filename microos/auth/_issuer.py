@@ -84,7 +84,7 @@ class TokenIssuer:
         self._last_key_lookup = -inf
         self._had_leader = -inf
         """The last time at which this node is known to have had a leader."""
-        kernel.telemetry.follow(LeaderChanged, self._leader_changed)
+        kernel.telemetry.subscribe(LeaderChanged, self._leader_changed)
         kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:

@@ -72,7 +72,7 @@ class ServiceToken:
                 delay = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
                 self._last_error = str(error)
-                self._kernel.telemetry.note(
+                self._kernel.telemetry.emit(
                     "auth", ServiceTokenUnavailable(self._settings.client_id, self._last_error)
                 )
             self.has_tried.set()

@@ -74,7 +74,7 @@ class SecretChecker:
             account = current
             matches = await self._verify(name, secret, account, address)
         if account is None or not matches or account.is_disabled:
-            self._kernel.telemetry.note(
+            self._kernel.telemetry.emit(
                 "auth", AuthenticationFailed("" if account is None else account.name)
             )
             raise UnauthorizedError("the name or the secret is wrong", reason="invalid_client")

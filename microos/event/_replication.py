@@ -131,7 +131,7 @@ class ChunkReplication:
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_inventory)
-        kernel.telemetry.follow(NodeReady, self._joined)
+        kernel.telemetry.subscribe(NodeReady, self._joined)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._include_last_events)
         kernel.readiness.add_condition(self._why_not_ready)
@@ -217,7 +217,7 @@ class ChunkReplication:
         files = {closed.file for closed in missing}
         if not files <= self._unavailable:
             size = sum(closed.size for closed in missing)
-            self._kernel.telemetry.note("event", EventsUnavailable(len(missing), size))
+            self._kernel.telemetry.emit("event", EventsUnavailable(len(missing), size))
         self._unavailable = files
 
     async def _request_inventories(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:

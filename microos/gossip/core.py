@@ -166,11 +166,11 @@ class Gossip:
             self._detect_stall(now)
             self._on_link_lost(message, now)
         elif sender is None or sender.boot == self._state.me.boot:
-            self._state.out.note(diagnostics.GossipDropped("sender"))
+            self._state.out.emit(diagnostics.GossipDropped("sender"))
         elif isinstance(message, DatagramMessage):
             self.receive_batch((message,), sender, now)
         elif sender.node_id is None or sender.node_id == self._state.me.node_id:
-            self._state.out.note(diagnostics.GossipDropped("sender"))
+            self._state.out.emit(diagnostics.GossipDropped("sender"))
         else:
             self._detect_stall(now)
             put_bounded(self._state.linked, sender.node_id, sender.boot)
@@ -396,7 +396,7 @@ class Gossip:
                 self._state.seeds.pop(result.address, None)
                 self._state.timers.cancel(("seed", result.address))
             else:
-                self._state.out.note(diagnostics.IdentityConflict(boot, result.address))
+                self._state.out.emit(diagnostics.IdentityConflict(boot, result.address))
             return
         put_bounded(self._state.linked, node, boot)
         for entry in self._state.others_at(result.address):
@@ -457,7 +457,7 @@ class Gossip:
         # An ack for a ping sent after the stall ends the settling period early, because it is
         # queued in the socket behind everything that arrived during the stall.
         self._state.settle_seq = self._state.seq
-        self._state.out.note(diagnostics.GossipStalled(gap))
+        self._state.out.emit(diagnostics.GossipStalled(gap))
 
     def _start(self, now: float) -> None:
         self._prober.start(now)

@@ -40,7 +40,7 @@ class FailureEvidence(msgspec.Struct):
 
     def refused(self, now: float) -> bool:
         """Count a refused connection, and return whether there is enough evidence to accuse."""
-        # The second dial is due exactly SPACING after the first, so allow for rounding.
+        # The second dial is due exactly one spacing after the first, so allow for rounding.
         if now - self.last >= REFUSAL_SPACING * 0.999:
             self.refused_count += 1
             self.last = now

@@ -135,7 +135,7 @@ class StateExchange:
         before = self._state.changes
         self._merge(part.records, sender, node_id, now)
         if self._state.changes > before:
-            self._state.out.note(diagnostics.DigestRepaired(self._state.changes - before))
+            self._state.out.emit(diagnostics.DigestRepaired(self._state.changes - before))
         if part.needs_reply:
             self._send_records(node_id, part.mask, needs_reply=False)
 

@@ -92,4 +92,4 @@ class GracefulLeave:
     def _done(self) -> None:
         self._pings = None
         self._state.timers.cancel(("leave", ""))
-        self._state.out.note(diagnostics.LeaveCompleted(len(self._acks)))
+        self._state.out.emit(diagnostics.LeaveCompleted(len(self._acks)))

@@ -36,7 +36,7 @@ class GossipEffects(msgspec.Struct, frozen=True):
     streams: tuple[tuple[NodeId, LinkMessage], ...]
     """Messages to send over links. The driver dials a node if it has no link to it."""
     dials: tuple[DialRequest, ...]
-    notes: tuple[GossipDiagnostic, ...]
+    diagnostics: tuple[GossipDiagnostic, ...]
 
 
 class GossipOutbox:
@@ -49,7 +49,7 @@ class GossipOutbox:
         self._packets: list[tuple[Address, bytes]] = []
         self._streams: list[tuple[NodeId, LinkMessage]] = []
         self._dials: list[DialRequest] = []
-        self._notes: list[GossipDiagnostic] = []
+        self._diagnostics: list[GossipDiagnostic] = []
         self.persist: MemberFile | None = None
 
     def send(self, to: Address, message: DatagramMessage) -> None:
@@ -69,9 +69,9 @@ class GossipOutbox:
         """Request a connection."""
         self._dials.append(dial)
 
-    def note(self, note: GossipDiagnostic) -> None:
+    def emit(self, diagnostic: GossipDiagnostic) -> None:
         """Emit a diagnostic event."""
-        self._notes.append(note)
+        self._diagnostics.append(diagnostic)
 
     def take(self, queue: BroadcastQueue, limit: int) -> GossipEffects:
         """Return and clear all effects, filling free space in the packets from `queue`."""
@@ -84,10 +84,10 @@ class GossipOutbox:
             datagrams=tuple(datagrams),
             streams=tuple(self._streams),
             dials=tuple(self._dials),
-            notes=tuple(self._notes),
+            diagnostics=tuple(self._diagnostics),
         )
         self._messages, self._packets, self._streams = {}, [], []
-        self._dials, self._notes, self.persist = [], [], None
+        self._dials, self._diagnostics, self.persist = [], [], None
         return effects
 
     def _pack(

@@ -192,7 +192,7 @@ class Prober:
         if probe.streamed:
             if entry is not None and probe.node_id not in self.udp_blocked:
                 put_bounded(self.udp_blocked, probe.node_id, None)
-                self._state.out.note(diagnostics.UdpBlocked(probe.node_id))
+                self._state.out.emit(diagnostics.UdpBlocked(probe.node_id))
             return
         if not self._state.may_accuse(now):
             return

@@ -161,7 +161,7 @@ class RecordFetcher:
             return
         body = bytes(pull.body)
         if record_hash(body, self._state.signer) != pull.hash:
-            self._state.out.note(diagnostics.GossipDropped("record"))
+            self._state.out.emit(diagnostics.GossipDropped("record"))
             pull.body.clear()
             self._state.timers.set(
                 ("pull", part.node_id), now + self._state.settings.probe_interval
@@ -170,7 +170,7 @@ class RecordFetcher:
         entry = self._state.table.entries[part.node_id]
         self.stop(part.node_id)
         self._state.table.set_record(entry, body, part.hash)
-        self._state.out.note(diagnostics.MemberUpdated(part.node_id))
+        self._state.out.emit(diagnostics.MemberUpdated(part.node_id))
 
     def check(self) -> None:
         """Assert every invariant."""

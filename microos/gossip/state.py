@@ -179,7 +179,7 @@ class GossipState:
             self.foreign.pop(boot, None)
             return True
         if boot not in self.foreign:
-            self.out.note(diagnostics.ClusterMismatch(boot, hash))
+            self.out.emit(diagnostics.ClusterMismatch(boot, hash))
         put_bounded(self.foreign, boot, hash)
         return False
 
@@ -331,7 +331,7 @@ class GossipState:
         put_bounded(self.join_outcomes, address, outcome)
         if outcome.is_rejection and (before is None or before.outcome != outcome.outcome):
             reason = outcome.outcome.removeprefix("rejected:")
-            self.out.note(diagnostics.JoinRejected(reason, outcome.node_id, address))
+            self.out.emit(diagnostics.JoinRejected(reason, outcome.node_id, address))
 
     def set_score(self, entry: MemberEntry, score: int) -> None:
         """Store the health score that a member reported."""

@@ -97,7 +97,7 @@ class UpdateHandler:
                 return True  # The update will be ignored, because the process is unknown.
             node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
         if is_new and not signer.is_valid(node_id, signed_part(update), update.signature):
-            self._state.out.note(diagnostics.GossipDropped("proof"))
+            self._state.out.emit(diagnostics.GossipDropped("proof"))
             return False
         return True
 
@@ -153,12 +153,12 @@ class UpdateHandler:
         owner = self._state.table.boots.get(update.boot)
         entry = self._state.table.entries.get(update.node_id)
         if owner is not None and owner is not entry and owner.is_live:
-            self._state.out.note(diagnostics.GossipDropped("boot"))
+            self._state.out.emit(diagnostics.GossipDropped("boot"))
             return
         if entry is not None and update.incarnation <= entry.content_incarnation:
             return
         if len(encode(update)) > self._state.out.room:
-            self._state.out.note(diagnostics.GossipDropped("size"))
+            self._state.out.emit(diagnostics.GossipDropped("size"))
             return
         if entry is None:
             entry = self._add_unknown(update.node_id, now)
@@ -181,19 +181,19 @@ class UpdateHandler:
         self._state.broadcast(("member", entry.node_id), update, now)
         self._state.save_soon(now)
         if joined or was is MemberState.LEFT:
-            self._state.out.note(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
+            self._state.out.emit(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
             other = self._state.table.with_name(entry.name, entry.node_id)
             if other is not None:
                 pair = (min(entry.node_id, other.node_id), max(entry.node_id, other.node_id))
-                self._state.out.note(diagnostics.NameConflict(entry.name, pair))
+                self._state.out.emit(diagnostics.NameConflict(entry.name, pair))
         elif old_boot != entry.boot:
-            self._state.out.note(diagnostics.MemberRestarted(entry.node_id, old_boot, entry.boot))
+            self._state.out.emit(diagnostics.MemberRestarted(entry.node_id, old_boot, entry.boot))
         elif was is not MemberState.ALIVE:
-            self._state.out.note(diagnostics.MemberRefuted(entry.node_id, was))
+            self._state.out.emit(diagnostics.MemberRefuted(entry.node_id, was))
         if not joined and old_address != entry.address:
-            self._state.out.note(diagnostics.MemberMoved(entry.node_id, old_address, entry.address))
+            self._state.out.emit(diagnostics.MemberMoved(entry.node_id, old_address, entry.address))
         if changed and not joined:
-            self._state.out.note(diagnostics.MemberUpdated(entry.node_id))
+            self._state.out.emit(diagnostics.MemberUpdated(entry.node_id))
         if (
             not joined
             and (was is MemberState.DEAD or old_boot != entry.boot)
@@ -210,7 +210,7 @@ class UpdateHandler:
     def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
         """Add a placeholder entry that any update overrides. Return None if the table is full."""
         if len(self._state.table.entries) >= MEMBERS_MAX:
-            self._state.out.note(diagnostics.GossipDropped("members"))
+            self._state.out.emit(diagnostics.GossipDropped("members"))
             return None
         entry = MemberEntry(
             node_id=node_id,
@@ -264,7 +264,7 @@ class UpdateHandler:
         # This comes from our previous process or from one with a copied identity. Only the latter
         # will claim the ID a second time.
         if update.boot in self._duplicates:
-            self._state.out.note(diagnostics.IdentityConflict(update.boot, update.address))
+            self._state.out.emit(diagnostics.IdentityConflict(update.boot, update.address))
             # The handshake decides which of the two processes must exit.
             wait = self._state.settings.exchange_timeout
             self._state.dial(update.address, None, wait, "evidence", now)
@@ -296,7 +296,7 @@ class UpdateHandler:
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
             if refused:
                 suspicion.add_refused(by, now)
-            self._state.out.note(
+            self._state.out.emit(
                 diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, refused)
             )
         elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
@@ -466,11 +466,11 @@ class UpdateHandler:
             seed.reset(now)
             self._state.timers.set(("seed", entry.address), now + reconnect.FIRST_DELAY)
         if state is MemberState.DEAD and was <= MemberState.SUSPECT:
-            self._state.out.note(
+            self._state.out.emit(
                 diagnostics.MemberDied(entry.node_id, entry.boot, entry.is_refused)
             )
         elif state is MemberState.LEFT and was is not MemberState.LEFT and not unknown:
-            self._state.out.note(diagnostics.MemberLeft(entry.node_id))
+            self._state.out.emit(diagnostics.MemberLeft(entry.node_id))
         self._bound_tombstones()
         return True
 
@@ -502,7 +502,7 @@ class UpdateHandler:
         self._state.table.remove(entry)
         self._prober.round_trips.pop(entry.boot, None)
         self._state.queue.discard(("member", entry.node_id))
-        self._state.out.note(diagnostics.MemberReaped(entry.node_id))
+        self._state.out.emit(diagnostics.MemberReaped(entry.node_id))
 
     def on_user_state(self, update: UserState, now: float) -> None:
         entry = self._state.table.boots.get(update.boot)
@@ -538,7 +538,7 @@ class UpdateHandler:
             if now - self._accused_at >= self._state.settings.probe_interval:
                 self._accused_at = now
                 self._state.awareness.change(1)
-                self._state.out.note(diagnostics.SelfAccused(by, self._state.me.incarnation))
+                self._state.out.emit(diagnostics.SelfAccused(by, self._state.me.incarnation))
         if sender is not None:
             self._state.out.send(sender.address, self._state.own_announcement())
 

@@ -171,7 +171,7 @@ class DurableStore:
         )
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.machines.register(self.declared, lambda event: None)
-        kernel.telemetry.follow(BecameLeader, lambda event: self._wake())
+        kernel.telemetry.subscribe(BecameLeader, lambda event: self._wake())
         kernel.machines.on_cluster_replaced(lambda: self._wake_watchers(None))
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:

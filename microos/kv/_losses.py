@@ -125,7 +125,7 @@ class DataLossReporter:
         kernel.ring.has_application_data = self._has_application_data
         if not kernel.settings.client:
             kernel.ring.on_change(self._ring_changed)
-            kernel.telemetry.follow(ReplicasLost, self._replicas_lost)
+            kernel.telemetry.subscribe(ReplicasLost, self._replicas_lost)
             kernel.tasks.on_start(self._run)
             kernel.shutdown.on_leave(self._report_last)
 

@@ -99,12 +99,12 @@ class PlatformEvents:
         self._numbers = count(1)
         """Sequence numbers for the IDs of events that only this node publishes."""
         kernel.members.on_change(self._members_changed)
-        kernel.telemetry.follow(NodeReady, self._joined)
-        kernel.telemetry.follow(BecameLeader, self._became_leader)
-        kernel.telemetry.follow(CircuitStateChanged, self._breaker_moved)
-        kernel.telemetry.follow(DocumentChanged, self._config_changed)
-        kernel.telemetry.follow(RingEpochProposed, self._ring_changed)
-        kernel.telemetry.follow(LockLost, self._lock_lost)
+        kernel.telemetry.subscribe(NodeReady, self._joined)
+        kernel.telemetry.subscribe(BecameLeader, self._became_leader)
+        kernel.telemetry.subscribe(CircuitStateChanged, self._breaker_moved)
+        kernel.telemetry.subscribe(DocumentChanged, self._config_changed)
+        kernel.telemetry.subscribe(RingEpochProposed, self._ring_changed)
+        kernel.telemetry.subscribe(LockLost, self._lock_lost)
         kernel.tasks.on_start(self._run)
 
     # Publishing.

@@ -194,7 +194,7 @@ class BootstrapEffects(msgspec.Struct):
     messages: list[tuple[Address, BootstrapMessage]] = []
     bootstrapped: InitialCluster | None = None
     """The resulting cluster, reported once. It has no voters if only its ID is known."""
-    notes: list[object] = []
+    diagnostics: list[object] = []
 
 
 class _PaxosRound(msgspec.Struct):
@@ -268,7 +268,7 @@ class Bootstrap:
         if state.value is not None:
             # A majority of the old list may have chosen this value, so voting again could create a
             # second cluster.
-            self._out.notes.append(AcceptorsChanged(state.acceptors, self._acceptors))
+            self._out.diagnostics.append(AcceptorsChanged(state.acceptors, self._acceptors))
             self._acceptor = None
         # A promise without a value can be discarded, because ballots for the old list are ignored
         # from now on.
@@ -419,7 +419,7 @@ class Bootstrap:
         self._promise(ballot)
         own = (self._state.accepted, self._state.value)
         self._round = _PaxosRound(ballot, now + self._round_timeout(), {self._acceptor: own})
-        self._out.notes.append(BootstrapRoundStarted(ballot))
+        self._out.diagnostics.append(BootstrapRoundStarted(ballot))
         self._broadcast(BootstrapPrepare(ballot, self._acceptors))
         self._start_accept_phase()
 
@@ -471,7 +471,7 @@ class Bootstrap:
     def _end_round(self) -> None:
         round, self._round = self._round, None
         assert round is not None
-        self._out.notes.append(
+        self._out.diagnostics.append(
             BootstrapRoundLost(round.ballot, len(round.promises), len(round.acceptances))
         )
 
@@ -503,7 +503,7 @@ class Bootstrap:
             return
         self._cluster = self._out.bootstrapped = cluster
         self._round = None
-        self._out.notes.append(BootstrapEnded(cluster, chosen_here))
+        self._out.diagnostics.append(BootstrapEnded(cluster, chosen_here))
         if chosen_here:
             self._broadcast(BootstrapChosen(cluster))
 
@@ -515,7 +515,7 @@ class Bootstrap:
             return bool(message.seed_digest == self._digest)
         if message.acceptors == self._acceptors:
             return True
-        self._out.notes.append(AcceptorsDiffer(sender, message.acceptors, self._acceptors))
+        self._out.diagnostics.append(AcceptorsDiffer(sender, message.acceptors, self._acceptors))
         return False
 
     def _broadcast(self, message: BootstrapMessage) -> None:

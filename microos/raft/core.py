@@ -218,7 +218,7 @@ class Raft:
             return
         was_late = late > LATE_WAKE_RATIO * self._settings.election_timeout_max
         if was_late:
-            self._note(diagnostics.LateWake(late))
+            self._emit(diagnostics.LateWake(late))
         self._wake_leader(late if was_late else 0.0)
         if self.role is not ElectionRole.LEADER and self._now >= self._timer.deadline:
             if was_late or not self._can_campaign():
@@ -346,7 +346,7 @@ class Raft:
         """
         assert mark.index <= self._apply_queue.applied
         if self.log.compact(mark, first):
-            self._note(diagnostics.LogCompacted(first))
+            self._emit(diagnostics.LogCompacted(first))
 
     @property
     def applied(self) -> Index:
@@ -369,7 +369,7 @@ class Raft:
         """Whether `take` would return messages, reads, diagnostic events or committed entries."""
         leadership, out = self.leadership, self._out
         return (
-            bool(out.messages or out.reads or out.dropped or out.notes)
+            bool(out.messages or out.reads or out.dropped or out.diagnostics)
             or self._writes.has_promises
             or (leadership is not None and leadership.replication.has_scheduled)
             or self._apply_queue.has_next(self.commit)
@@ -404,8 +404,8 @@ class Raft:
             self.leadership.check(self.configuration)
         assert all(node_id != self.id for node_id, _ in self._out.messages)
 
-    def _note(self, note: diagnostics.RaftDiagnostic) -> None:
-        self._out.notes.append(note)
+    def _emit(self, diagnostic: diagnostics.RaftDiagnostic) -> None:
+        self._out.diagnostics.append(diagnostic)
 
     # Terms.
 
@@ -556,19 +556,19 @@ class Raft:
 
     def _become_follower(self, term: Term, leader: NodeId | None, reason: str) -> None:
         if self.leadership is not None:
-            self._note(diagnostics.SteppedDown(self.term, reason))
+            self._emit(diagnostics.SteppedDown(self.term, reason))
         self._set_term(term)
         self._set_role(ElectionRole.FOLLOWER)
         if leader is not None:
             self._timer.contact = self._now
         self._set_leader(leader)
-        self._note(diagnostics.BecameFollower(term, leader))
+        self._emit(diagnostics.BecameFollower(term, leader))
 
     def _start_election(self) -> None:
         self._set_role(ElectionRole.PRE_CANDIDATE)
         # Forget the leader, or we would reject other pre-candidates.
         self._set_leader(None)
-        self._note(diagnostics.BecamePreCandidate(self.term))
+        self._emit(diagnostics.BecamePreCandidate(self.term))
         self._tally = VoteTally(Term(self.term + 1), is_pre_vote=True)
         request = self._tally.request(self.log, self.commit)
         for voter in self._other_voters():
@@ -580,7 +580,7 @@ class Raft:
         self.vote = self.id
         self._set_role(ElectionRole.CANDIDATE)
         self._set_leader(None)
-        self._note(diagnostics.BecameCandidate(self.term))
+        self._emit(diagnostics.BecameCandidate(self.term))
         self._tally = VoteTally(self.term, is_pre_vote=False)
         # Our own vote counts only once it is durable, and we request no others until then.
         self._writes.promise(self.id, VoteResponse(self.term, granted=True))
@@ -599,11 +599,11 @@ class Raft:
             committed,
             term=self.term,
             settings=self._settings,
-            note=self._note,
+            emit=self._emit,
             now=self._now,
         )
         self._set_leader(self.id)
-        self._note(diagnostics.BecameLeader(self.term))
+        self._emit(diagnostics.BecameLeader(self.term))
         self.leadership.set_configuration(self.configuration, self._now)
         self.leadership.begin(self._now)
 
@@ -611,7 +611,7 @@ class Raft:
         assert term >= self.term
         if term > self.term:
             self.term, self.vote = term, NO_VOTE
-            self._note(diagnostics.TermChanged(term))
+            self._emit(diagnostics.TermChanged(term))
 
     def _set_role(self, role: ElectionRole) -> None:
         self.role = role
@@ -624,7 +624,7 @@ class Raft:
         if leader != self.leader:
             self.leader = leader
             self._out.dropped.extend(self._reads.drop())
-            self._note(diagnostics.LeaderChanged(leader, self.term))
+            self._emit(diagnostics.LeaderChanged(leader, self.term))
 
     def _accept_leader(self, sender: NodeId) -> bool:
         """Record contact with the leader of this term.
@@ -666,7 +666,7 @@ class Raft:
         if response.granted and isinstance(response, VoteResponse):
             self.vote = sender
             self._timer.vote_granted(self._now)
-            self._note(diagnostics.VoteGranted(self.term, sender))
+            self._emit(diagnostics.VoteGranted(self.term, sender))
         self._writes.promise(sender, response)
 
     def _receive_vote_response(
@@ -722,7 +722,7 @@ class Raft:
             return
         response, cut = handle_append(self.log, message, self.commit)
         if cut is not None:
-            self._note(diagnostics.LogTruncated(cut))
+            self._emit(diagnostics.LogTruncated(cut))
         self._adopt_configuration()
         commit = self.commit
         if not response.reject and self._may_lead(sender):
@@ -816,7 +816,7 @@ class Raft:
 
     def _confirm_reads(self) -> None:
         for number, index, reads in self._reads.confirmed(self.configuration):
-            self._note(diagnostics.ReadConfirmed(number, len(reads)))
+            self._emit(diagnostics.ReadConfirmed(number, len(reads)))
             for read in reads:
                 if read.requester is None:
                     self._out.reads.append(ReadReady(read.context, index))
@@ -831,7 +831,7 @@ class Raft:
         if index > self.commit:
             assert index <= self.log.last_index
             self.commit = index
-            self._note(diagnostics.CommitAdvanced(index, self.term))
+            self._emit(diagnostics.CommitAdvanced(index, self.term))
 
     def _applied(self, index: Index) -> None:
         if index <= self._apply_queue.applied:
@@ -861,7 +861,7 @@ class Raft:
             return
         voted = configurations.is_voter(self.configuration, self.id)
         self.configuration = configuration
-        self._note(diagnostics.ConfigurationChanged(configuration))
+        self._emit(diagnostics.ConfigurationChanged(configuration))
         if not voted and configurations.is_voter(configuration, self.id):
             self._timer.rearm(self._now)
         if self.leadership is not None:
@@ -902,7 +902,7 @@ class Raft:
     def _restored(self, index: Index) -> None:
         """Record that the state machines were restored from the snapshot at `index`."""
         self.log.restored(index)
-        self._note(diagnostics.SnapshotRestored(index))
+        self._emit(diagnostics.SnapshotRestored(index))
         self._apply_queue.restored(index)
 
     # Stalled disks.
@@ -927,7 +927,7 @@ class Raft:
         if is_new:
             self._writes.stall_reported = True
             since = self._writes.oldest
-            self._note(diagnostics.DiskStalled(since, self._now - since))
+            self._emit(diagnostics.DiskStalled(since, self._now - since))
         leadership = self.leadership
         if leadership is None or not self._other_voters():
             return

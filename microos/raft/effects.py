@@ -39,7 +39,7 @@ class RaftEffects(msgspec.Struct):
     reads: list[ReadReady] = []
     dropped: list[int] = []
     """Contexts of reads that were dropped and must be retried with a new context."""
-    notes: list[RaftDiagnostic] = []
+    diagnostics: list[RaftDiagnostic] = []
 
     def send(self, node_id: NodeId, message: Message) -> None:
         self.messages.append((node_id, message))

@@ -36,7 +36,7 @@ class Leadership:
         *,
         term: Term,
         settings: RaftSettings,
-        note: Callable[[RaftDiagnostic], None],
+        emit: Callable[[RaftDiagnostic], None],
         now: float,
     ) -> None:
         self._id = id
@@ -46,7 +46,7 @@ class Leadership:
         self._elected_at = now
         self._start_time = log.latest_time()
         self.replication = LogReplication(
-            id, log, configuration, term=term, settings=settings, note=note
+            id, log, configuration, term=term, settings=settings, emit=emit
         )
         self.heartbeat_deadline = now + settings.heartbeat_interval
         self.quorum_deadline = now + settings.election_timeout_max / 2

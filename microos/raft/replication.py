@@ -48,13 +48,13 @@ class LogReplication:
         *,
         term: Term,
         settings: RaftSettings,
-        note: Callable[[RaftDiagnostic], None],
+        emit: Callable[[RaftDiagnostic], None],
     ) -> None:
         self._id = id
         self._log = log
         self._term = term
         self._settings = settings
-        self._note = note
+        self._emit = emit
         self._scheduled: dict[NodeId, bool] = {}
         self._removed: tuple[NodeId, ...] = ()
         """Followers whose removal was committed at the last call of `forget_removed`."""
@@ -165,7 +165,7 @@ class LogReplication:
         if mark is None or not progress.active:
             return None
         progress.become_snapshot(mark.index)
-        self._note(SnapshotStarted(node_id, mark.index))
+        self._emit(SnapshotStarted(node_id, mark.index))
         return InstallSnapshot(self._term, mark)
 
     # Responses.
@@ -207,7 +207,7 @@ class LogReplication:
         replicated = progress.state is ProgressState.REPLICATE
         if progress.reject(response.index, hint):
             if replicated:
-                self._note(FollowerProbeStarted(node_id, progress.next))
+                self._emit(FollowerProbeStarted(node_id, progress.next))
             self.schedule(node_id, empty=True)
 
     def on_heartbeat_response(self, node_id: NodeId) -> None:
@@ -225,7 +225,7 @@ class LogReplication:
         progress = self.progress.get(node_id)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
-            self._note(FollowerProbeStarted(node_id, progress.next))
+            self._emit(FollowerProbeStarted(node_id, progress.next))
 
     def snapshot_sent(self, node_id: NodeId, ok: bool) -> None:
         """Record the end of a snapshot transfer, and pause until the follower responds."""
@@ -236,7 +236,7 @@ class LogReplication:
             progress.snapshot = Index(0)
         progress.become_probe()
         progress.paused = True
-        self._note(FollowerProbeStarted(node_id, progress.next))
+        self._emit(FollowerProbeStarted(node_id, progress.next))
 
     # Quorum decisions.
 

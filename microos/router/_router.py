@@ -311,7 +311,7 @@ class Router(Handle):
             view.balancer.on_failing = partial(self._reports.add, service)
             view.splits = self._splits_for(service)
             self._update(view)
-        observe = partial(self._kernel.telemetry.note, "router")
+        observe = partial(self._kernel.telemetry.emit, "router")
         endpoint = EndpointView(name, view, self._policy(name), self._random, observe)
         self._endpoints[name] = view.endpoints[name] = endpoint
         return endpoint

@@ -708,7 +708,7 @@ async def dial_as(
 def test_members_may_forward_commands_for_an_observer_that_cannot_create_its_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(client, "LOG_RETRY", 1.0)
+    monkeypatch.setattr(client, "LOG_RETRY_DELAY", 1.0)
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster, 1, 2, 3)

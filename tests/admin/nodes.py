@@ -470,7 +470,7 @@ async def serving(
         address_of=lambda node: None,
         on_frame=lambda channel, node, boot, body: None,
         on_calls=lambda node, boot, bodies: None,
-        on_note=lambda note: None,
+        on_diagnostic=lambda note: None,
         on_error=lambda source, error: errors.append(error),
         on_control=node.server.serve,
         admit=lambda hello, key: "",

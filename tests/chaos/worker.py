@@ -3,10 +3,8 @@
     python -m tests.chaos.worker CONFIG
 
 CONFIG is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Commands arrive on
-standard
-input. All but `write` take the arguments DEADLINE and MORE, and print one line, which is
-empty on
-success:
+standard input. All but `write` take the arguments DEADLINE and MORE, and print one line, which is
+empty on success:
 
     ready     wait until the readiness probe passes
     check     print the operations that fail at DEADLINE, or the replicas missing MORE seconds later

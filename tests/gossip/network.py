@@ -236,7 +236,7 @@ class Simulation:
             self._stream(process, node, message)
         for dial in effects.dials:
             self._dial(process, dial)
-        process.notes += [(self.now, note) for note in effects.notes]
+        process.notes += [(self.now, note) for note in effects.diagnostics]
 
     def _datagram(self, source: Process, to: Address, payload: bytes) -> None:
         if self._random.random() < self.loss:

@@ -133,7 +133,7 @@ def test_accusation_is_refuted_directly_to_the_accuser() -> None:
     answer = sent_messages(effects, to="a")[0]
     assert isinstance(answer, AliveUpdate)
     assert answer.incarnation == WALL + 1
-    assert diagnostics.SelfAccused(NodeId("a"), Incarnation(WALL + 1)) in effects.notes
+    assert diagnostics.SelfAccused(NodeId("a"), Incarnation(WALL + 1)) in effects.diagnostics
     assert node.score == 1
 
 
@@ -195,7 +195,7 @@ def test_silent_member_becomes_suspect_and_then_dead() -> None:
 
     effects = run(node, 8.0)
 
-    observed = [note for step in effects for note in step.notes]
+    observed = [note for step in effects for note in step.diagnostics]
     assert [
         type(n)
         for n in observed
@@ -255,7 +255,7 @@ def test_probe_of_the_old_process_does_not_accuse_the_new_one() -> None:
     _, now = probe_of(node, "a", 2.0)
 
     node.receive(alive("a", 20, boot=500), sender("a", boot=500), now + 0.1)
-    observed = [n for effects in run(node, now + 0.95) for n in effects.notes]
+    observed = [n for effects in run(node, now + 0.95) for n in effects.diagnostics]
 
     assert diagnostics.MemberRestarted(NodeId("a"), BootId(ord("a")), BootId(500)) in observed
     assert state(node, "a").state is MemberState.ALIVE
@@ -267,7 +267,7 @@ def test_new_address_of_a_member_is_accepted_immediately() -> None:
     node.receive(alive("a", 11, port=9), sender("a"), 0.1)
 
     moved = diagnostics.MemberMoved(NodeId("a"), address("a"), Address("10.0.0.2", 9))
-    assert moved in node.take().notes
+    assert moved in node.take().diagnostics
     assert state(node, "a").address.port == 9
 
 
@@ -285,7 +285,7 @@ def test_in_a_cluster_of_two_refused_dials_prove_a_death_within_a_quarter_second
     refuse_dial(node, "a", 0.101)
     assert [dial.address for e in run(node, 0.152) for dial in e.dials] == [address("a")]
     refuse_dial(node, "a", 0.153)
-    observed = [note for effects in run(node, 0.36) for note in effects.notes]
+    observed = [note for effects in run(node, 0.36) for note in effects.diagnostics]
 
     assert diagnostics.MemberDied(NodeId("a"), BootId(ord("a")), True) in observed
 
@@ -357,7 +357,7 @@ def test_rejected_join_is_reported_once_with_the_rejecting_seed() -> None:
         refuse = JoinRejection("name", "10.0.0.2", ord("b"))
         node.receive(refuse, sender("a", boot=9, link=True), now)
         refused += [
-            note for note in node.take().notes if isinstance(note, diagnostics.JoinRejected)
+            note for note in node.take().diagnostics if isinstance(note, diagnostics.JoinRejected)
         ]
         [answer] = node.seeds_missing().values()
         assert answer == JoinOutcome("rejected:name", NodeId("a"), address("b"))
@@ -376,7 +376,7 @@ def test_messages_of_another_cluster_are_not_merged() -> None:
     effects = node.take()
     assert (NodeId("c"), JoinRejection("other_cluster")) in effects.streams
     assert [member.node_id for member in node.members()] == ["a", "me"]
-    assert len([n for n in effects.notes if isinstance(n, diagnostics.ClusterMismatch)]) == 2
+    assert len([n for n in effects.diagnostics if isinstance(n, diagnostics.ClusterMismatch)]) == 2
 
 
 def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_names_another() -> None:
@@ -448,7 +448,7 @@ def test_member_that_others_have_lost_is_first_suspected() -> None:
     node.receive(lost, sender("b"), 0.1)
     assert state(node, "a").state is MemberState.SUSPECT
 
-    found = [note for effects in run(node, 30.0) for note in effects.notes]
+    found = [note for effects in run(node, 30.0) for note in effects.diagnostics]
     assert diagnostics.MemberDied in map(type, found)
 
 
@@ -481,7 +481,7 @@ def test_leave_ends_with_its_ack_and_the_node_can_join_again() -> None:
 
     assert effects.persist is not None
     assert [member.node_id for member in effects.persist.members] == ["a"]
-    assert diagnostics.LeaveCompleted(1) in node.take().notes
+    assert diagnostics.LeaveCompleted(1) in node.take().diagnostics
     node.join([address("a")], 0.2)
     assert state(node, "me").state is MemberState.ALIVE
     assert state(node, "me").incarnation == WALL + 2
@@ -492,7 +492,7 @@ def test_leave_without_ack_ends_by_timeout() -> None:
     node = core_with("a")
 
     node.leave(0.1)
-    observed = [n for effects in run(node, 1.2) for n in effects.notes]
+    observed = [n for effects in run(node, 1.2) for n in effects.diagnostics]
 
     assert diagnostics.LeaveCompleted(0) in observed
 
@@ -506,7 +506,7 @@ def test_stall_causes_no_accusations() -> None:
     node.wake(60.0)
     effects = node.take()
 
-    assert [type(n) for n in effects.notes] == [diagnostics.GossipStalled]
+    assert [type(n) for n in effects.diagnostics] == [diagnostics.GossipStalled]
     assert {member.state for member in node.members()} == {MemberState.ALIVE, MemberState.SUSPECT}
     assert state(node, "b").state is MemberState.SUSPECT
 
@@ -587,7 +587,7 @@ def test_tombstones_expire() -> None:
     node.receive(alive("a"), sender("a"), 0.0)
     node.receive(dead("a", 10), sender("a"), 0.1)
 
-    observed = [n for effects in run(node, 4.2) for n in effects.notes]
+    observed = [n for effects in run(node, 4.2) for n in effects.diagnostics]
 
     assert diagnostics.MemberReaped(NodeId("a")) in observed
     assert [member.node_id for member in node.members()] == ["me"]

@@ -60,7 +60,7 @@ class Node:
             address_of=sim.addresses.get,
             on_frame=self._frame,
             on_calls=self._calls,
-            on_note=self.notes.append,
+            on_diagnostic=self.notes.append,
             on_error=self._on_error,
             on_control=self._control,
             admit=lambda hello, key: self.refuse,

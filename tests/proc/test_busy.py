@@ -44,7 +44,7 @@ def measure(body: bytes) -> int:
 def test_calls_in_flight_survive_a_dead_verdict_and_missed_probes(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link, "SILENCE", 0.2)
+    monkeypatch.setattr(link, "IDLE_BEFORE_PROBE", 0.2)
     monkeypatch.setattr(link, "PROBE_WAIT", 0.5)
     with blocking.open(settings=microos.Settings.local()) as node, ThreadPoolExecutor() as pool:
         command = [sys.executable, "-m", __name__, node.address]

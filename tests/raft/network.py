@@ -110,7 +110,7 @@ def drain(raft: Raft) -> list[tuple[NodeId, Message]]:
             raft.receive(BatchPersisted(effects.persist.token), raft.id, 0.0)
         if effects.committed:
             raft.receive(EntriesApplied(effects.committed[-1].index), raft.id, 0.0)
-        if effects == RaftEffects(notes=effects.notes):
+        if effects == RaftEffects(diagnostics=effects.diagnostics):
             return messages
 
 
@@ -268,8 +268,8 @@ class Network:
             del self.asked[member.id, context]
         member.reads.extend(effects.reads)
         member.dropped.extend(effects.dropped)
-        member.notes.extend(effects.notes)
-        self._check_notes(member, effects.notes)
+        member.notes.extend(effects.diagnostics)
+        self._check_notes(member, effects.diagnostics)
         return effects
 
     def persist(self, member: Member) -> bool:

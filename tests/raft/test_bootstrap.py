@@ -282,7 +282,7 @@ def test_acceptors_with_different_lists_ignore_each_other() -> None:
     effects = core.take()
     assert effects.messages == []
     assert effects.persist is None
-    assert effects.notes == [AcceptorsDiffer(FIVE[1], FIVE, FIVE[:3])]
+    assert effects.diagnostics == [AcceptorsDiffer(FIVE[1], FIVE, FIVE[:3])]
 
 
 def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None:
@@ -294,7 +294,7 @@ def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None
     core.update_reachable({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
 
     assert core.deadline == inf
-    assert core.take().notes == [AcceptorsChanged(FIVE, FIVE[:3])]
+    assert core.take().diagnostics == [AcceptorsChanged(FIVE, FIVE[:3])]
 
 
 def test_a_node_that_is_not_an_acceptor_waits_for_the_result() -> None:

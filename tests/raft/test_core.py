@@ -319,7 +319,7 @@ def test_a_late_wake_does_not_start_an_election() -> None:
 
     raft.wake(raft.deadline + 0.3 * E)
     roles = [raft.role]
-    assert any(isinstance(note, LateWake) for note in raft.take().notes)
+    assert any(isinstance(note, LateWake) for note in raft.take().diagnostics)
     raft.wake(raft.deadline)
     roles.append(raft.role)
 

@@ -128,7 +128,7 @@ class FakeKernel:
         for number in numbers:
             self.join(number, service)
 
-    def note(self, source: str, note: object) -> None:
+    def emit(self, source: str, note: object) -> None:
         self.runtime.observe(source, note)
 
     def join(

@@ -66,7 +66,7 @@ class SimGossipDriver(GossipDriver):
             label=0,
             udp=SimpleNamespace(send=self._send_datagram),
             links=SimpleNamespace(send=self._send_frame, dial=self._dial_at),  # type: ignore[arg-type]
-            on_note=lambda note: host.note("gossip", note),
+            on_diagnostic=lambda note: host.note("gossip", note),
             on_error=_fail,
         )
         self._boot_number = host.boot

@@ -161,7 +161,7 @@ class Member:
             send=self._send,
             send_snapshot=self._send_snapshot,
             on_event=lambda machine, event: self.on_event(machine, event),
-            on_note=_ignore,
+            on_diagnostic=_ignore,
             explain_unavailability=lambda leader, configuration: "",
         )
         consensus.member = self
@@ -225,7 +225,7 @@ class Member:
 
     def taken(self, raft: Raft, effects: RaftEffects) -> None:
         """Inspect the effects of a turn before they are carried out."""
-        for note in effects.notes:
+        for note in effects.diagnostics:
             self.host.note("raft", note)
             self._checker.on_diagnostic(self.host, raft, note)
         if effects.persist is not None:

@@ -18,7 +18,7 @@ RETRY_DELAY = 1.0
 async def retry_while_full(
     clock: Clock,
     work: Callable[[], Awaitable[T]],
-    on_note: Callable[[DiskFull | DiskWritable], None],
+    on_diagnostic: Callable[[DiskFull | DiskWritable], None],
 ) -> T:
     """Return the result of `work`, retrying for as long as the disk is full.
 
@@ -33,10 +33,10 @@ async def retry_while_full(
             if error.reason != "full":
                 raise
             if not was_full:
-                on_note(DiskFull(str(error)))
+                on_diagnostic(DiskFull(str(error)))
             was_full = True
         else:
             if was_full:
-                on_note(DiskWritable())
+                on_diagnostic(DiskWritable())
             return result
         await clock.sleep_until(clock.now() + RETRY_DELAY)

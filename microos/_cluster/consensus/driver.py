@@ -103,7 +103,7 @@ class RaftDriver:
         send: Callable[[NodeId, Channel, bytes], bool],
         send_snapshot: Callable[[NodeId, InstallSnapshot], Awaitable[bool]],
         on_event: Callable[[int, object], None],
-        on_note: Callable[[RaftDiagnostic], None],
+        on_diagnostic: Callable[[RaftDiagnostic], None],
         explain_unavailability: Callable[[NodeId | None, Configuration], str],
     ) -> None:
         self._runtime = runtime
@@ -118,7 +118,7 @@ class RaftDriver:
         self._send = send
         self._send_snapshot = send_snapshot
         self._on_event = on_event
-        self._on_note = on_note
+        self._on_diagnostic = on_diagnostic
 
         self._last_sent: tuple[Message | None, bytes] = None, b""
         """The most recently sent message, and its frame."""
@@ -308,11 +308,11 @@ class RaftDriver:
         if effects.committed:
             self._apply(effects.committed)
         self.requests.complete_reads(effects)
-        for note in effects.notes:
-            if isinstance(note, LeaderChanged | BecameLeader):
+        for diagnostic in effects.diagnostics:
+            if isinstance(diagnostic, LeaderChanged | BecameLeader):
                 self.requests.retry_now()
                 self._report_progress()
-            self._on_note(note)
+            self._on_diagnostic(diagnostic)
 
     def _persist(self, persist: PersistBatch) -> None:
         if persist.snapshot is not None:

@@ -122,7 +122,7 @@ class MemberGroup:
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
             on_event=parts.machines.dispatch,
-            on_note=self._on_diagnostic,
+            on_diagnostic=self._on_diagnostic,
             explain_unavailability=self._explain_unavailability,
         )
 
@@ -202,22 +202,22 @@ class MemberGroup:
         yield self._reads.statistics()
         yield from self.snapshots.queues()
 
-    def _on_diagnostic(self, note: RaftDiagnostic) -> None:
-        if isinstance(note, BecameLeader):
-            self.sessions.expiry.lead(note.term)
-        if isinstance(note, BecameLeader | LeaderChanged):
+    def _on_diagnostic(self, diagnostic: RaftDiagnostic) -> None:
+        if isinstance(diagnostic, BecameLeader):
+            self.sessions.expiry.lead(diagnostic.term)
+        if isinstance(diagnostic, BecameLeader | LeaderChanged):
             self.sessions.notify()
             self._autopilot.notify()
-        if self._caught_up.is_set() or not isinstance(note, ConfigurationChanged):
-            self._parts.telemetry.note("raft", note)
+        if self._caught_up.is_set() or not isinstance(diagnostic, ConfigurationChanged):
+            self._parts.telemetry.emit("raft", diagnostic)
 
     def _storage_changed(self, storage: StorageStatus) -> None:
         parts = self._parts
         parts.members.adverts.set_writable(storage == "ok")
         if storage == "full":
-            parts.telemetry.note("node", DiskFull(self.reason()))
+            parts.telemetry.emit("node", DiskFull(self.reason()))
         elif storage == "ok":  # `RaftRole` reports a failure once the group's tasks have exited.
-            parts.telemetry.note("node", DiskWritable())
+            parts.telemetry.emit("node", DiskWritable())
 
     def _explain_unavailability(self, leader: NodeId | None, configuration: Configuration) -> str:
         members, other = self._parts.members, leader if leader != self._node else None

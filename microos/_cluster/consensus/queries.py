@@ -1,8 +1,8 @@
 """Linearizable reads of replicated state that only the nodes with a log hold.
 
-    node with a log     ask ─▶ read barrier ─▶ its own state machine
-    client, observer    ask ─▶ call to a member ─▶ read barrier ─▶ the member's state machine
-                                 └─ error or timeout ─▶ the next member
+    node with a log     query ─▶ read barrier ─▶ its own state machine
+    client, observer    query ─▶ call to a member ─▶ read barrier ─▶ the member's state machine
+                                   └─ error or timeout ─▶ the next member
 
 A state machine that is registered with `members_only=True` stays out of the snapshots and commands
 that clients and observers receive. They change it with `kernel.log.execute`, like any other

@@ -117,7 +117,7 @@ class RaftRole:
             recovered = await self._open(lambda: self._local.files.join(cluster))
         while recovered is not None:
             recovered = await self._hold_log(*recovered)
-        self._telemetry.note("node", StorageFailed(self._readiness.reason()))
+        self._telemetry.emit("node", StorageFailed(self._readiness.reason()))
         self._readiness.failed.set()
 
     async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:
@@ -178,7 +178,7 @@ class RaftRole:
     def _enter_group(self, log: OpenLog, machines: CompositeMachine) -> MemberGroup:
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:
-            self._telemetry.note("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
+            self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
         self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
         sessions = earlier.sessions if earlier is not None else None
@@ -270,7 +270,7 @@ class RaftRole:
         if not cluster and not self._local.settings.client:
             return  # An observer owns keys, which it must not carry into another cluster.
         if cluster and cluster != files.identity.cluster:
-            self._telemetry.note("node", ClusterEstablished(cluster.hex()))
+            self._telemetry.emit("node", ClusterEstablished(cluster.hex()))
         files.identity = msgspec.structs.replace(files.identity, cluster=cluster)
         self._members.gossip.update(
             lambda gossip, now: gossip.set_cluster(cluster_tag(cluster), now)
@@ -288,7 +288,7 @@ class RaftRole:
         self._log.joined.set()
         self._log.caught_up.set()
         self._members.health.enter("ready")
-        self._telemetry.note("node", NodeReady())
+        self._telemetry.emit("node", NodeReady())
 
     def _members_changed(self) -> None:
         if self._log.group is not None:

@@ -77,8 +77,8 @@ class StateStreamer:
         self._members_only = machines.members_only
         self._streams = CancelScopes()
         self._scan_cache: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
-        """The cache for `_last_client_entry`: the group, the last entry scanned, the last entry worth waking
-        clients for, and the number of bytes since then.
+        """The cache for `_last_client_entry`: the group, the last entry scanned, the last entry
+        worth waking clients for, and the number of bytes since then.
         """
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """A weak reference to the latest snapshot, which lives while a stream is sending it."""

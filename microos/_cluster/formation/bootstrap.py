@@ -52,14 +52,14 @@ class Bootstrapper:
         core: Bootstrap,
         seen: Callable[[], tuple[Mapping[Address, NodeId], Sequence[NodeId]]],
         send: Callable[[NodeId, Channel, bytes], bool],
-        on_note: Callable[[object], None],
+        on_diagnostic: Callable[[object], None],
     ) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
         self._core = core
         self._seen = seen
         self._send = send
-        self._on_note = on_note
+        self._on_diagnostic = on_diagnostic
         self._inbox: deque[tuple[BootstrapMessage, Address]] = deque(maxlen=INBOX)
         self._drops = 0
         self._awake = trio.Event()
@@ -105,12 +105,12 @@ class Bootstrapper:
             if effects.persist is not None:
                 state = encode(effects.persist)
                 write = partial(write_small, self._runtime.disk, FILE, state)
-                await retry_while_full(self._clock, write, self._on_note)
+                await retry_while_full(self._clock, write, self._on_diagnostic)
             for address, response in effects.messages:
                 if address in acceptors:
                     self._send(acceptors[address], Channel.BOOTSTRAP, encode(response))
-            for note in effects.notes:
-                self._on_note(note)
+            for diagnostic in effects.diagnostics:
+                self._on_diagnostic(diagnostic)
             if effects.bootstrapped is not None:
                 return effects.bootstrapped
             if self._inbox:

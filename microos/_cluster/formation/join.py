@@ -101,13 +101,13 @@ class ClusterFinder:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
 
-        def on_note(note: object) -> None:
-            if isinstance(note, DiskFull | DiskWritable):
-                on_disk(note)
+        def on_diagnostic(diagnostic: object) -> None:
+            if isinstance(diagnostic, DiskFull | DiskWritable):
+                on_disk(diagnostic)
                 return
-            if isinstance(note, AcceptorsDiffer):
-                self._differing[note.sender] = note.theirs
-            self._runtime.observe("bootstrap", note)
+            if isinstance(diagnostic, AcceptorsDiffer):
+                self._differing[diagnostic.sender] = diagnostic.theirs
+            self._runtime.observe("bootstrap", diagnostic)
 
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
             return single_node_cluster(self._node, self._runtime.entropy(16))
@@ -117,7 +117,7 @@ class ClusterFinder:
             async with trio.open_nursery() as nursery:
 
                 async def listen() -> None:
-                    found.append(await self._bootstrap((), None, on_note))
+                    found.append(await self._bootstrap((), None, on_diagnostic))
                     nursery.cancel_scope.cancel()
 
                 nursery.start_soon(listen)
@@ -129,13 +129,13 @@ class ClusterFinder:
         if acceptors == (self._address,):
             self._runtime.observe("bootstrap", BootstrappedAlone(self._address))
             return single_node_cluster(self._node, self._runtime.entropy(16))
-        return await self._bootstrap(acceptors, await read_state(self._runtime.disk), on_note)
+        return await self._bootstrap(acceptors, await read_state(self._runtime.disk), on_diagnostic)
 
     async def _bootstrap(
         self,
         acceptors: tuple[Address, ...],
         state: BootstrapState | None,
-        on_note: Callable[[object], None],
+        on_diagnostic: Callable[[object], None],
     ) -> InitialCluster:
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
@@ -151,7 +151,7 @@ class ClusterFinder:
             ),
             seen=lambda: self._seen(acceptors),
             send=self._transport.links.send,
-            on_note=on_note,
+            on_diagnostic=on_diagnostic,
         )
         self._transport.receivers[Channel.BOOTSTRAP] = self._receive
         self._members_changed()

@@ -68,7 +68,7 @@ class GossipDriver:
     udp: UdpSocket
     links: LinkManager
     keyring: Keyring | None = None
-    on_note: Callable[[object], None]
+    on_diagnostic: Callable[[object], None]
     on_error: Callable[[str, Exception], None]
 
     def __post_init__(self) -> None:
@@ -207,8 +207,8 @@ class GossipDriver:
             self.links.send(node_id, Channel.GOSSIP, encode(message))
         for dial in effects.dials:
             self._nursery.start_soon(self._dial, dial)
-        for note in effects.notes:
-            self.on_note(note)
+        for diagnostic in effects.diagnostics:
+            self.on_diagnostic(diagnostic)
 
     def _publish(self) -> None:
         """Publish any membership change, subject to throttling."""

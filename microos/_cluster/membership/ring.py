@@ -58,8 +58,8 @@ class RingOwnership:
         )
         calls.serve_inline(REPORT, self.proposer.reported)
         members.on_change(self.proposer.notify)
-        telemetry.follow(BecameLeader, lambda note: self.proposer.notify())
-        telemetry.follow(LeaderChanged, lambda note: self.proposer.notify())
+        telemetry.subscribe(BecameLeader, lambda diagnostic: self.proposer.notify())
+        telemetry.subscribe(LeaderChanged, lambda diagnostic: self.proposer.notify())
 
     def current(self) -> tuple[Ring, RingState]:
         """Return the ring and its replicated state, as applied on this node."""

@@ -188,8 +188,8 @@ class OwnershipProposer:
         planner.receive(self.seen(), now)
         planner.wake(now)
         effects = planner.take()
-        for note in effects.diagnostics:
-            self.observe(note)
+        for diagnostic in effects.diagnostics:
+            self.observe(diagnostic)
         if effects.command is None:
             return False
         is_accepted = False

@@ -57,7 +57,7 @@ class HandoverTracker:
 
     Args:
         backlogs: Maps each feature's name to a function that returns its backlog, or None.
-        note: Reports a diagnostic event.
+        emit: Reports a diagnostic event.
         now: When the shutdown started.
     """
 
@@ -65,12 +65,12 @@ class HandoverTracker:
         self,
         backlogs: Mapping[str, Callable[[], HandoverBacklog | None]],
         settings: ShutdownSettings,
-        note: Callable[[object], None],
+        emit: Callable[[object], None],
         now: float,
     ) -> None:
         self._backlogs = backlogs
         self._settings = settings
-        self._note = note
+        self._emit = emit
         self._began = self._advanced_at = now
         self._report_at = now + FIRST_REPORT_DELAY
         self._current: dict[str, HandoverBacklog] = {}
@@ -95,7 +95,7 @@ class HandoverTracker:
             for name, backlog in self._current.items():
                 if backlog.has_recipient:
                     elapsed = round(now - self._began, 1)
-                    self._note(NodeDraining(name, backlog.description, elapsed, backlog.obstacle))
+                    self._emit(NodeDraining(name, backlog.description, elapsed, backlog.obstacle))
 
     def reason_to_give_up(self, now: float) -> str:
         """Return `timeout` or `stalled` if waiting should end, otherwise an empty string."""
@@ -117,10 +117,10 @@ class HandoverTracker:
                 continue
             if not backlog.has_recipient:
                 cause = "no running node can take it over"
-                self._note(InMemoryDataDropped(name, backlog.description, cause))
+                self._emit(InMemoryDataDropped(name, backlog.description, cause))
                 continue
             cause = self._explain(reason) + (f": {backlog.obstacle}" if backlog.obstacle else "")
-            self._note(HandoverIncomplete(name, backlog.description, cause))
+            self._emit(HandoverIncomplete(name, backlog.description, cause))
             at_risk.append(f"{backlog.description} ({name}), because {cause}")
         if not at_risk:
             return None

@@ -58,7 +58,7 @@ class ShutdownSequence:
         self._clock = local.runtime.clock
         self._settings = local.settings
         self._name = local.name
-        self._note = partial(telemetry.note, "node")
+        self._emit = partial(telemetry.emit, "node")
         self._transport = transport
         self._members = members
         self._probe = probe
@@ -77,7 +77,7 @@ class ShutdownSequence:
         """Set if the node abandoned a handover that could have succeeded."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
-        telemetry.follow(LeaveCompleted, self._on_leave_completed)
+        telemetry.subscribe(LeaveCompleted, self._on_leave_completed)
 
     def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
         """Run `task` when a shutdown begins, to stop application code.
@@ -125,12 +125,12 @@ class ShutdownSequence:
         """Report the data at risk if the node's tasks ended in the middle of the handover."""
         if self._members.shutdown_began < inf and not self._members.is_departing:
             now = self._clock.now()
-            handovers = HandoverTracker(self._backlogs, self._settings.shutdown, self._note, now)
+            handovers = HandoverTracker(self._backlogs, self._settings.shutdown, self._emit, now)
             handovers.poll(now)
             self.error = handovers.conclude(self._name, "aborted")
 
-    def _on_leave_completed(self, note: LeaveCompleted) -> None:
-        self._is_acknowledged = note.acknowledged > 0
+    def _on_leave_completed(self, diagnostic: LeaveCompleted) -> None:
+        self._is_acknowledged = diagnostic.acknowledged > 0
         self._is_spread.set()
 
     async def _run_once(self, *, is_permanent: bool) -> None:
@@ -172,9 +172,9 @@ class ShutdownSequence:
                 break
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
         if warning := vote.warning():
-            self._note(warning)
+            self._emit(warning)
         handovers = HandoverTracker(
-            {"raft": vote.backlog}, settings.shutdown, self._note, clock.now()
+            {"raft": vote.backlog}, settings.shutdown, self._emit, clock.now()
         )
         handovers.poll(clock.now())
         error = handovers.conclude(self._name, reason)
@@ -186,7 +186,7 @@ class ShutdownSequence:
         began = self._members.shutdown_began = min(self._members.shutdown_began, clock.now())
         self._members.health.enter("draining")
         self._members.adverts.end()
-        handovers = HandoverTracker(self._backlogs, settings, self._note, began)
+        handovers = HandoverTracker(self._backlogs, settings, self._emit, began)
         work_ended = trio.Event()
         reason = "aborted"
         # A scope can be entered only once, and a cancelled `leave` is followed by another run.

@@ -108,7 +108,7 @@ class DirectorySharing:
                     raise
                 if str(error) != reported:
                     reported = str(error)
-                    own.telemetry.note(
+                    own.telemetry.emit(
                         "node", TakeoverFailed(str(self._siblings.directory), reported)
                     )
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
@@ -129,7 +129,7 @@ class DirectorySharing:
 
     async def _connect_member(self, own: Kernel, member: Kernel) -> None:
         """Connect the member that this process has just started to all workers, until cancelled."""
-        own.telemetry.note("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
+        own.telemetry.emit("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
         member.members.update_seeds([own.local.address], [])
         try:
             with suppress(OSError):  # The member still dials the siblings itself.

@@ -141,7 +141,7 @@ class SiblingRegistry:
     @classmethod
     async def enter(
         cls, settings: Settings, services: Sequence[str]
-    ) -> tuple["Siblings | None", SystemDisk | None]:
+    ) -> tuple["SiblingRegistry | None", SystemDisk | None]:
         """Register this process, and lock the directory if it is free.
 
         Returns:

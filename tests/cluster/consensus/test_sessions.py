@@ -86,7 +86,7 @@ def test_answered_is_the_last_of_the_contiguous_finished_sequence_numbers(
         prefix = 0
         while prefix + 1 in finished:
             prefix += 1
-        assert session.answered == prefix
+        assert session.acknowledged == prefix
         assert session.in_flight == begun - len(finished)
 
 

@@ -79,7 +79,7 @@ class Acceptors:
             ),
             seen=seen,
             send=send,
-            on_note=lambda note: None,
+            on_diagnostic=lambda note: None,
         )
 
     async def run(self) -> list[InitialCluster]:

@@ -277,7 +277,7 @@ class Agent:
         sequence = session.begin()
         operation = Operation(kind, client, name, self._sim.now, session.id, sequence)
         self._history.append(operation)
-        command = LogCommand(machine, session.id, sequence, session.answered, body)
+        command = LogCommand(machine, session.id, sequence, session.acknowledged, body)
         # An abandoned release would leave the lock taken until the session ends.
         is_patient = kind in (Kind.RELEASE, Kind.CANCEL)
         result = await self._commit(command, inf if is_patient else self._timeout)
