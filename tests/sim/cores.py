@@ -420,7 +420,7 @@ class CoresSimulation(Layer):
 
         driver = self._store_drivers.get(ReplicaOwner(host.id, host.boot_id))
         return FaultyMember(
-            host.random("nonsense"),
+            host.random("fuzz"),
             [node_id(n) for n in range(self.config.nodes) if n != node],
             send,
             membership=gossip,

@@ -38,7 +38,7 @@ from microos.ring.planner import InSyncReport
 from microos.rpc.messages import Frame
 from tests.sim.fuzzer import MessageFuzzer, store_fields
 
-NAMES = (b"nonsense\0k", b"nonsense\0l", b"nonsense\0m")
+NAMES = (b"fuzz\0k", b"fuzz\0l", b"fuzz\0m")
 """Keys that the workload does not use."""
 
 UNKNOWN_ID = 1 << 40
@@ -117,7 +117,7 @@ class FaultyMember:
             "port": lambda: self._address().port,
             "UserState.kind": lambda: rng.choice([0, 1, 63]),
             "id": lambda: UNKNOWN_ID + rng.randrange(8),
-            "CallFrame.endpoint": lambda: rng.choice([STORE, "nonsense"]),
+            "CallFrame.endpoint": lambda: rng.choice([STORE, "fuzz"]),
             "CallFrame.body": self._body,
             "ProposeRequest.data": lambda: (self._command(),),
         }

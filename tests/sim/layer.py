@@ -48,7 +48,7 @@ class Layer:
         self.is_operated = any(fault.kind in ("operator", "rollout") for fault in plan)
         """Whether nodes are only ever stopped and started by an operator."""
         self._trigger_chance = self.sim.random("triggers")
-        self._fuzz_chance = self.sim.random("nonsense")
+        self._fuzz_chance = self.sim.random("fuzz")
         self._faulty: dict[tuple[int, int], FaultyMember] = {}
         """The faulty members, by node and boot."""
         self.call_checker = CallChecker(self.sim)

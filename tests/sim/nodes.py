@@ -394,7 +394,7 @@ class NodesSimulation(Layer):
             return None
         kernel = machine.node._kernel
         return FaultyMember(
-            machine.process.random("nonsense"),
+            machine.process.random("fuzz"),
             others,
             kernel.transport.links.send,
             membership=kernel.members.gossip,

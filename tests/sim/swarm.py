@@ -266,7 +266,7 @@ def draw(
         plan += _client_restarts(chance, config)
     plan += cuts
     plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
-    return config, plan + _fuzz_faults(Random(f"{seed}/{nodes}/{seconds}/{layer}/nonsense"), config)
+    return config, plan + _fuzz_faults(Random(f"{seed}/{nodes}/{seconds}/{layer}/fuzz"), config)
 
 
 def _operated(config: Config) -> Config:
