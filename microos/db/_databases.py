@@ -82,7 +82,7 @@ class Databases(Handle):
 
     Don't instantiate this class yourself. Cancelling `tables` has no side effects. If you cancel
     `deregister`, it may still take effect. If you cancel `serve`, this node doesn't serve the
-    database, but can't use the same name again until it restarts.
+    database, although the cluster may already have associated the name with it (see `deregister`).
 
     Example:
         >>> await node.db.serve("shop", "sqlite://")
@@ -202,7 +202,7 @@ class Databases(Handle):
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,60}", name):
             raise ValueError(
                 "a database name must consist of 1 to 60 letters, digits, hyphens and "
-                "underscores, got {name!r}"
+                f"underscores, got {name!r}"
             )
         if name in self._served:
             raise ValueError(f"this node already serves the database {name!r}; use another name")
@@ -228,6 +228,11 @@ class Databases(Handle):
                 raise
         except MicroosError:
             pass  # The service's health check reports the error and reconnects.
+        except BaseException:
+            del self._served[name]
+            # A thread may still be connecting, and a cancelled caller shouldn't wait for it.
+            self._kernel.tasks.spawn(served.discard)
+            raise
         self._kernel.shutdown.on_leave(served.close)
         self._kernel.telemetry.add_queues(served.queues)
         self._offer(service)

@@ -71,7 +71,7 @@ class OpenSearchBackend:
         if not re.fullmatch("[a-z][a-z0-9_]*", name):
             raise ValueError(
                 "the name in an OpenSearch URL must consist of lowercase letters, digits and "
-                "underscores, got {name!r}"
+                f"underscores, got {name!r}"
             )
         self._prefix = f"{name}-"
         self._options: dict[str, Any] = {

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
@@ -268,8 +269,7 @@ class ServedDatabase:
             path = paths[values.index(None)]
             raise UnavailableError(
                 f"database {self.name!r}: its URL refers to the config value {path!r}, which is "
-                "not set; "
-                f"run `microos config set {path} VALUE --text --secret`",
+                f"not set; run `microos config set {path} VALUE --text --secret`",
                 reason="storage",
             )
         url, before = self._template, self._database
@@ -328,6 +328,11 @@ class ServedDatabase:
         """Close the database connections."""
         if self._database is not None:
             await self._run(self._database, lambda old: old.backend.close(), self._checks)
+
+    async def discard(self) -> None:
+        """Close the connections of a database that was never served, ignoring driver errors."""
+        with suppress(MicroosError):
+            await self.close()
 
 
 class DatabaseService(Service):

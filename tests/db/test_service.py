@@ -12,6 +12,7 @@ import microos
 from microos.db import _service as service
 from microos.db._database import Database
 from microos.db._messages import TableDefinition
+from microos.db._sqlite import SQLiteBackend
 from microos.errors import RejectedError, UnavailableError
 
 
@@ -77,3 +78,39 @@ async def test_a_health_check_does_not_wait_for_slow_requests(
             while len(checks) < before + 2:  # noqa: ASYNC110 - no event reports this
                 await trio.sleep(0.01)
             end.set()
+
+
+async def test_cancelling_serve_releases_the_name_and_closes_the_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connecting, may_connect, closed = threading.Event(), threading.Event(), threading.Event()
+
+    def identify(self: SQLiteBackend, proposed: str) -> str:
+        connecting.set()
+        assert may_connect.wait(30.0)
+        return proposed
+
+    url = f"sqlite:///{tmp_path}/shop.db"
+    with trio.fail_after(30.0):
+        async with microos.open() as node:
+            await node.wait_ready()
+            with monkeypatch.context() as patch:
+                patch.setattr(SQLiteBackend, "identify", identify)
+                patch.setattr(SQLiteBackend, "close", lambda self: closed.set())
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(node.db.serve, "shop", url)
+                    assert await trio.to_thread.run_sync(connecting.wait, 10.0)
+                    nursery.cancel_scope.cancel()
+                assert node.db.all() == ()
+                may_connect.set()
+                was_closed = await trio.to_thread.run_sync(closed.wait, 10.0)
+
+            await node.db.serve("shop", url)
+            assert await node.db.table("orders", dict[str, int], database="shop").count() == 0
+            assert was_closed
+
+
+async def test_the_error_for_an_invalid_name_quotes_it() -> None:
+    async with microos.open() as node:
+        with pytest.raises(ValueError, match="underscores, got 'my shop'"):
+            await node.db.serve("my shop", "sqlite://")
