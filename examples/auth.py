@@ -16,7 +16,7 @@ async def take(item: str) -> str:
 
 
 async def main() -> None:
-    # All nodes share the cluster secret, which encrypts the keys that sign tokens.
+    # All nodes share the cluster secret, which encrypts the token signing keys.
     settings = microos.Settings.load(secret=generate_secret())
     async with (
         microos.aio.open(stock, settings=settings) as a,

@@ -15,7 +15,7 @@ async def confirm(total_cents: int, event: microos.Event[Any]) -> None:
     if event.attempt == 1:
         raise OSError("the mail server is not responding")
     sent = microos.current_node().event.topic("mail.sent")
-    await sent.publish(total_cents, key=event.key, id=event.id)  # The id makes this idempotent.
+    await sent.publish(total_cents, key=event.key, id=event.id)  # The ID makes this idempotent.
 
 
 async def main() -> None:

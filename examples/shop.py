@@ -1,4 +1,4 @@
-"""A small shop: three services that call each other and keep their data in the store.
+"""A small shop: three services that call each other and keep their data in the KV store.
 
     orders.place ──┬─▶ stock.take ──────▶ bucket "stock"       update: no item is sold twice
                    ├─▶ payments.charge ─▶ bucket "payments"    if_absent: no card is charged twice
@@ -7,16 +7,15 @@
     python examples/shop.py                               all services, a new cluster
     python examples/shop.py --service orders --service stock --join 127.0.0.1:7946
 
-To see what happens for an order, place one that fails, and ask any node of the cluster:
+To follow an order through the services, place one that fails and inspect it from any node:
 
     microos call orders.place '{"id": "o-1", "item": "book", "count": 1, "card": "broken"}'
     microos traces --failed
     microos trace ID
     microos logs --trace ID
 
-Every service can run in any number of processes, and each process may fail at any time. Calling an
-endpoint twice with the same order has the same effect as calling it once. So a caller that gets no
-response can retry.
+Every service can run in any number of processes, and each process may fail at any time. All
+endpoints are idempotent, so a caller that gets no response can safely retry.
 
 The node reads its other settings from the environment (MICROOS_BIND, MICROOS_NAME, ...). On
 SIGTERM or Ctrl-C it leaves the cluster and exits.
@@ -68,7 +67,7 @@ SERVICES = {service.name: service for service in (orders, payments, stock)}
 
 @orders.rpc(idempotent=True)
 async def place(order: Order) -> Receipt:
-    """Take the items from the stock, charge the card and store the order."""
+    """Take the items from stock, charge the card and store the order."""
     node = microos.current_node()
     cost_cents = await node.call(take, order.item, order.id, order.count, key=order.item)
     receipt = await node.call(charge, order.id, order.card, cost_cents)
@@ -84,7 +83,7 @@ async def find(order_id: str) -> Order | None:
 
 @orders.rpc(idempotent=True)
 async def archive(order_id: str) -> None:
-    """Copy an order to the database `shop`, which a node must serve. There it can be searched."""
+    """Make an order searchable by copying it to the database `shop`, which a node must serve."""
     order = await find(order_id)
     if order is None:
         raise microos.RejectedError(f"there is no order {order_id!r}")
@@ -108,7 +107,7 @@ async def charge(order_id: str, card: str, amount_cents: int) -> Receipt:
 
 @stock.rpc(idempotent=True)
 async def fill(item: str, count: int, price_cents: int) -> int:
-    """Add an item to the stock, unless it is there already; return how many are left."""
+    """Stock an item unless it is already listed, and return the quantity in stock."""
     shelves = microos.current_node().kv.bucket("stock", Shelf)
     shelf = await shelves.update(item, lambda old: old, initial=Shelf(count, price_cents))
     return shelf.left
@@ -149,10 +148,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Serve the shop, or some of its services.")
     parser.add_argument("--service", action="append", choices=tuple(SERVICES), help="default: all")
     parser.add_argument(
-        "--join", default="", metavar="HOST:PORT[,...]", help="nodes of the cluster"
+        "--join", default="", metavar="HOST:PORT[,...]", help="seed nodes to join through"
     )
     options = parser.parse_args()
-    log.setup(console=False)  # `microos logs` shows the lines.
+    log.setup(console=False)  # Read the logs with `microos logs`.
     seeds = [seed for seed in options.join.split(",") if seed]
     trio.run(serve, options.service or list(SERVICES), seeds)
 

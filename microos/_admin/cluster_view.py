@@ -43,8 +43,9 @@ class CallRates(Struct):
 
 
 class CallEdge(CallRates):
-    """The calls from one service to another. A caller is named after its node unless it runs
-    exactly one service.
+    """The calls from one service to another.
+
+    A caller is named after its node unless that node runs exactly one service.
     """
 
     source: str = field(name="from")

@@ -74,7 +74,7 @@ class DoctorFinding(msgspec.Struct, frozen=True):
     """`critical` if something is broken, or if one more failure could block writes or lose data."""
     problem: str
     advice: str
-    """The remedy, which medianly includes a command to run."""
+    """The remedy, which usually includes a command to run."""
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True):

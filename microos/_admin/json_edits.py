@@ -19,7 +19,7 @@ async def restore_stored_types(node: Node, path: str, edited: Any) -> Any:
     null. Storing that would corrupt fields that nobody has touched.
     """
     if not isinstance(edited, dict | list):
-        return edited  # A single value that is submitted replaces the stored one.
+        return edited  # A scalar simply replaces the stored value.
     stored = []
     with suppress(UnauthorizedError):
         stored = [version.value for version in node.config.history(path)]

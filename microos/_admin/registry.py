@@ -100,7 +100,7 @@ class AdminOperation:
     scope_for: Callable[[Arguments], str] | None = None
     """Returns the scope for the unvalidated arguments of one request, if it depends on them."""
     anonymous: bool = False
-    """Whether the control socket requires no token, which can't be issued without a quorum."""
+    """Whether it runs without a token on the control socket, as issuing one needs a quorum."""
     before_join: bool = False
     """Whether it runs on a node that hasn't received the cluster's policy yet."""
     mutates: bool | None = None

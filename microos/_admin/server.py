@@ -106,7 +106,7 @@ class ControlConnection:
             nursery.cancel_scope.cancel()
 
     async def _receive(self) -> bytes:
-        """Return the next bytes, or none if the connection is closed or idle."""
+        """Return the next bytes, or `b""` if the connection is closed or idle."""
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
                 with self._clock.timeout_at(self._clock.now() + IDLE_TIMEOUT):

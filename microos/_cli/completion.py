@@ -16,7 +16,7 @@ from microos._cli.target import CommandTarget, click, completion_script, global_
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
-"""Seconds to wait for the node. This is short because the user's shell blocks meanwhile."""
+"""Seconds to wait for the node. This is short because the user's shell is blocked."""
 
 LEADERS = "microos.leader"
 """The election namespace, duplicated from `sync/_lock.py` because that module imports trio."""

@@ -54,7 +54,7 @@ def lock(target: CommandTarget, **arguments: Any) -> int:
     "sync.ttl setting.",
 )
 def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
-    """Run a command while leading an election.
+    """Run a command as the leader of an election.
 
     The command waits indefinitely to become the leader of the election NAME, and reports what it is
     waiting for. Otherwise it behaves like `microos lock`. An election is independent of a lock with

@@ -1,4 +1,4 @@
-"""`microos-node recover`, which restarts a cluster that has permanently lost its quorum."""
+"""`microos-node recover`, which recovers a cluster that has permanently lost its quorum."""
 
 from __future__ import annotations
 
@@ -124,9 +124,7 @@ def _print_lines(lines: Iterable[str]) -> None:
 
 
 def _restore_owner(folder: Path) -> None:
-    """Give root-owned files back to the directory's owner, since this command often runs as
-    root.
-    """
+    """Give root-owned files back to the directory's owner, in case we are running as root."""
     owner = folder.stat()
     for path in folder.rglob("*") if os.geteuid() == 0 else ():
         status = path.lstat()

@@ -169,9 +169,7 @@ def format_duration(seconds: float) -> str:
 
 
 def address_type(text: str) -> str:
-    """Parse a comma-separated list of addresses and paths. An empty string means the default
-    node.
-    """
+    """Parse comma-separated addresses and paths. An empty string means the default node."""
     addresses = []
     for address in text.split(","):
         if address and "/" not in address:

@@ -126,13 +126,13 @@ class RowQuery(msgspec.Struct, frozen=True):
     conditions: tuple[FieldCondition, ...] = ()
     """The conditions, all of which must hold."""
     order: str = ""
-    """The field to sort by, with ties broken by id. Rows in which it is null are omitted. If this
-    is empty, sort by id, or in any other stable order if the database can't.
+    """The field to sort by, with ties broken by ID. Rows in which it is null are omitted. If this
+    is empty, sort by ID, or in any other stable order if the database can't.
     """
     reverse: bool = False
     """Whether to sort in descending order."""
     after: tuple[FieldValue | None, str] | None = None
-    """A keyset cursor: resume after the row with this `order` value and this id."""
+    """A keyset cursor: resume after the row with this `order` value and this ID."""
     limit: int = 0
     """The maximum number of rows to return. `count` ignores this and the three fields above."""
 
@@ -183,10 +183,10 @@ class DatabaseBackend(Protocol):
         """
 
     def identify(self, proposed: str) -> str:
-        """Return the database's unique id, atomically storing one if it has none yet.
+        """Return the database's unique ID, atomically storing one if it has none yet.
 
         Args:
-            proposed: The id to store in that case.
+            proposed: The ID to store in that case.
         """
 
     def time(self) -> float | None:

@@ -7,7 +7,7 @@ Writes are lightweight transactions. Each field has a storage-attached index (SA
 equality and ranges of numbers and timestamps. Other conditions and sorting are evaluated on the
 client side, scanning at most `READ_MAX` rows per page.
 
-Unsorted searches return rows in token order, which is the order of the hashes of their ids.
+Unsorted searches return rows in token order, which is the order of the hashes of their IDs.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class CassandraBackend:
 
     def _create(self, table: str, columns: str) -> None:
         """Create a table if it doesn't exist."""
-        # A deterministic id avoids a schema conflict if two nodes create the table concurrently.
+        # A deterministic ID avoids a schema conflict if two nodes create the table concurrently.
         id = uuid.uuid5(uuid.NAMESPACE_URL, f"microos/{self._keyspace}/{table}")
         self._execute(f"CREATE TABLE IF NOT EXISTS {self._path(table)} ({columns}) WITH id = {id}")
 
@@ -276,7 +276,7 @@ class CassandraBackend:
         """Yield the matching rows in token order, each with its value of the `order` field.
 
         Args:
-            after: The id of the row to resume after.
+            after: The ID of the row to resume after.
         """
         selections, others = _split_conditions(query)
         fields = [*(each.field for each in others), query.order or "_id"]

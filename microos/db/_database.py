@@ -295,7 +295,7 @@ _cursor_decoder: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
 
 
 def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
-    """Return the sort value and the id that a cursor encodes.
+    """Return the sort value and the ID that a cursor encodes.
 
     Raises:
         RejectedError: If the cursor is malformed, or comes from a search with a different order.

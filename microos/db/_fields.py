@@ -148,8 +148,7 @@ class IndexedFields:
         if isinstance(found, str) and len(found) >= limits.DB_STRING_LENGTH:
             raise LimitError(
                 f"{self._where}: only the first {limits.DB_STRING_LENGTH} characters of {field!r} "
-                "are "
-                f"indexed; search for a shorter string with {field}__prefix"
+                f"are indexed; search for a shorter string with {field}__prefix"
             )
         return found
 

@@ -32,7 +32,7 @@ PURGE_BATCH_SIZE = 1000
 """The number of rows that one `purge` deletes."""
 
 ROW = {
-    # `_id` isn't sortable and is limited to 512 bytes, so it holds a hash and `_key` the real id.
+    # `_id` isn't sortable and is limited to 512 bytes, so it holds a hash and `_key` the real ID.
     "_key": {"type": "keyword"},
     "_written": {"type": "long"},
     "_created": {"type": "long"},

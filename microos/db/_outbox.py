@@ -5,7 +5,7 @@
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
 If the node fails between publishing and deleting, its successor republishes the same events with
-the same ids, and the event log deduplicates them. The events of a record are published in version
+the same IDs, and the event log deduplicates them. The events of a record are published in version
 order.
 
 The first write with events creates the table. Listing tables is too expensive for frequent polling,
@@ -53,7 +53,7 @@ def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterato
     """Yield the outbox writes to commit together with a record."""
     writer = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
-        # Ids sort by time. They double as event ids, so they must never be reused.
+        # IDs sort by time. They double as event IDs, so they must never be reused.
         id = f"{row.version:016x}-{writer:016x}-{number}"
         data = msgspec.json.encode(encode(event)).decode()
         yield RowWrite(SCHEMA.name, StoredRow(id, row.version, row.version, NEVER, data), {}, 0)

@@ -9,8 +9,8 @@ It has its own thread and connection, so that it never queues behind slow reques
 All nodes use the database's clock, so a node whose own clock runs fast doesn't expire records
 early.
 
-Every node that serves a given name must connect to the same database. The database's id is recorded
-in the cluster config, and a node that finds a different id is rejected.
+Every node that serves a given name must connect to the same database. The database's ID is recorded
+in the cluster config, and a node that finds a different ID is rejected.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class ServedDatabase:
         if the database uses the local clock.
         """
         self._id = ""
-        """The id of the database, or an empty string until it has responded."""
+        """The ID of the database, or an empty string until it has responded."""
         self._unusable: MicroosError | None = UnavailableError("it has not responded yet")
         """Why the database must not be used: it is unverified, or the wrong one. A later outage
         doesn't set this.
@@ -213,7 +213,7 @@ class ServedDatabase:
         return database
 
     def _identify(self, proposed: str, database: Database) -> str:
-        """Return the database's id, and synchronize with its clock."""
+        """Return the database's ID, and synchronize with its clock."""
         id, time = database.backend.identify(proposed), database.backend.time()
         self._timer_origin = None if time is None else time - self._kernel.runtime.clock.timer()
         return id
@@ -286,10 +286,10 @@ class ServedDatabase:
         return self._database
 
     async def _claim(self, id: str, *, is_persistent: bool) -> None:
-        """Assign the name to the database with this id, unless it belongs to another one.
+        """Assign the name to the database with this ID, unless it belongs to another one.
 
         Args:
-            is_persistent: Whether the database outlives this process. If so, a different id after a
+            is_persistent: Whether the database outlives this process. If so, a different ID after a
                 restart means that its file is missing or that the server was replaced.
         """
         known = self._assignments.current.get(self.name)

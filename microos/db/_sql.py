@@ -1,6 +1,6 @@
 """The shared base of the SQL backends: `db/_sqlite.py`, `db/_postgresql.py` and `db/_mysql.py`.
 
-A table has one column per indexed field, each with a composite index on that column and the id. The
+A table has one column per indexed field, each with a composite index on that column and the ID. The
 `_data` column holds the whole record as JSON.
 """
 
@@ -47,7 +47,7 @@ PURGE_BATCH_SIZE = 900
 """The number of rows that one `purge` deletes. Old SQLite versions allow only 999 parameters."""
 
 DATABASE = "_database"
-"""The table that stores the id of the database."""
+"""The table that stores the ID of the database."""
 
 COLUMNS = "_id, _version, _created, _expires, _data"
 OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
@@ -190,7 +190,7 @@ class SQLBackend:
             self.prepare(DATABASE, {})
             row = None
         if row is None:
-            # Another node may win the race, so read the id back.
+            # Another node may win the race, so read the ID back.
             self.write([RowWrite(DATABASE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
             row = self.read(DATABASE, "id")
             assert row is not None
@@ -373,7 +373,7 @@ def check_url(kind: str, name: str | None) -> None:
     """
     # An unescaped slash in the password ends the host early, leaving an "@" in the name.
     if not name or "@" in name:
-        problem = "no database" if name == "" else "a different form or an unknown option"
+        problem = "no database" if name == "" else "an invalid format or an unknown option"
         raise ValueError(
             f"expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE, but the URL has {problem}; "
             "percent-encode any special characters in the password"

@@ -1,4 +1,4 @@
-"""Table handles, which read and write typed records by id.
+"""Table handles, which read and write typed records by ID.
 
     orders = node.db.table("orders", Order, database="shop")
     await orders.create("o-1", Order(customer="ann", total=12))
@@ -45,7 +45,7 @@ _search_response: Decoder[SearchResponse] = Decoder(SearchResponse)
 
 
 class Record(msgspec.Struct, Generic[T], frozen=True):
-    """A value that was read from a table, along with its id, version and timestamps.
+    """A value that was read from a table, along with its ID, version and timestamps.
 
     Example:
         >>> await node.db.serve("shop", "sqlite://")
@@ -88,7 +88,7 @@ class Page(list[Record[T]]):
     next: str = ""
     """The cursor to pass as `after` to get the next page, or an empty string on the last page."""
     unreadable: Mapping[str, RejectedError] = MappingProxyType({})
-    """The decoding errors of matching records that aren't of the table's type, by id. These records
+    """The decoding errors of matching records that aren't of the table's type, by ID. These records
     are omitted from the list.
     """
 
@@ -134,7 +134,7 @@ class Table(Handle, Generic[T]):
 
     @in_caller
     async def read(self, id: str, *, timeout: float | None = None) -> Record[T] | None:
-        """Return the record with the given id, or None if it doesn't exist.
+        """Return the record with the given ID, or None if it doesn't exist.
 
         Args:
             id: The primary key, 1 to 255 characters long.
@@ -168,13 +168,14 @@ class Table(Handle, Generic[T]):
         | `customer__prefix="an"` | is a string with this prefix |
         | `total__lt=5`, `__lte`, `__gt`, `__gte` | is <, <=, > or >= the value |
 
-        Every string, number, boolean and datetime field of the table's type is indexed, and you can
-        refer to it by name or by alias. Only the first 255 characters of a string are indexed. If a
-        field has the same name as a parameter, such as `limit`, write `limit__in=[5]`.
+        Every string, number, boolean and datetime field of the table's type is indexed, except for
+        `Decimal` fields, and you can refer to it by name or by alias. Only the first 255 characters
+        of a string are indexed. If a field has the same name as a parameter, such as `limit`, write
+        `limit__in=[5]`.
 
         Args:
-            order_by: The field to sort by, with ties broken by id. Records in which it is null are
-                omitted. By default, records are sorted by id, or in another stable order if the
+            order_by: The field to sort by, with ties broken by ID. Records in which it is null are
+                omitted. By default, records are sorted by ID, or in another stable order if the
                 database can't do that.
             reverse: If true, sort in descending order.
             limit: The maximum page size, from 1 to 100. Defaults to 10. A page of large records may
@@ -216,7 +217,7 @@ class Table(Handle, Generic[T]):
         then raises `RejectedError`.
 
         Args:
-            order_by: The field to sort by, as for `search`. Defaults to the id.
+            order_by: The field to sort by, as for `search`. Defaults to the ID.
             reverse: If true, sort in descending order.
             timeout: Seconds to wait for each page. Defaults to the `rpc.timeout` setting.
             **where: The conditions, as for `search`.
@@ -433,7 +434,7 @@ def _check_id(id: str) -> str:
     require_str("a record id", id)
     if not 0 < len(id) <= limits.DB_STRING_LENGTH or "\0" in id:
         raise ValueError(
-            f"a record id must have 1 to {limits.DB_STRING_LENGTH} characters and no NUL "
+            f"a record ID must have 1 to {limits.DB_STRING_LENGTH} characters and no NUL "
             f"character, got {id!r}"
         )
     return id

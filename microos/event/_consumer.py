@@ -49,8 +49,10 @@ from microos.event._topic import DEAD_LETTER_SUFFIX
 REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
 IDLE_COMMIT_PERIOD = 100
-"""Every this many commits, the offsets of idle partitions are included too. Otherwise their next
-owner, and `microos event groups`, would have to scan the log from their last event onward.
+"""The number of commits between those that also advance the offsets of idle partitions.
+
+Without them, the next owner of such a partition, and `microos event groups`, would have to scan the
+log from its last event onward.
 """
 
 SUSPECT_CRASHES = 2
@@ -348,7 +350,7 @@ class ConsumerCore:
             event.crashes = known.crashes + known.is_running
             event.needs_announcing |= event.crashes > 0
             if event.crashes > SUSPECT_CRASHES:
-                # It crashed alone, which shows that it also reached its handler the other times.
+                # It crashed while running alone, so the earlier crashes count as attempts too.
                 event.attempts = max(event.attempts, event.crashes)
             event.reason = (
                 "the process crashed each time its handler ran"

@@ -156,7 +156,7 @@ class Events(Handle):
     async def _append(
         self, topic: str, records: Sequence[EventRecord], timeout: float
     ) -> list[str]:
-        """Append records in order, and return their event ids.
+        """Append records in order, and return their event IDs.
 
         Args:
             topic: The label for traces and metrics. The records themselves may have other topics.
@@ -225,8 +225,7 @@ class Events(Handle):
         if len(metadata) > limits.EVENT_METADATA_PAIRS - 4:
             raise LimitError(
                 f"cannot publish to {topic!r}: it has {len(metadata)} metadata entries, but the "
-                "limit is "
-                f"{limits.EVENT_METADATA_PAIRS - 4}"
+                f"limit is {limits.EVENT_METADATA_PAIRS - 4}"
             )
         for name, text in metadata.items():
             require_str("a metadata key", name)
@@ -562,7 +561,7 @@ class Topic(Handle, Generic[T]):
     """A typed handle for publishing and subscribing to durable events on one topic.
 
     Don't instantiate this class; call `Events.topic`. If you cancel `publish` or `publish_many`,
-    the events may still be stored, so give them ids if you intend to retry.
+    the events may still be stored, so give them IDs if you intend to retry.
 
     Example:
         >>> placed = node.event.topic("order.placed", int)
@@ -596,15 +595,15 @@ class Topic(Handle, Generic[T]):
             value: The payload, of the topic's type and at most 1 MiB when encoded.
             key: The partition key, up to 256 characters. A consumer group handles events with the
                 same key in order. By default the event has no key and is unordered.
-            id: An idempotency key, up to 256 characters. If the topic has seen the same id in the
-                last ten minutes, the event isn't stored again. By default a unique id is assigned.
+            id: An idempotency key, up to 256 characters. If the topic has seen the same ID in the
+                last ten minutes, the event isn't stored again. By default a unique ID is assigned.
             metadata: Up to 28 headers, as a mapping from strings to strings.
             content_type: The media type of `value`, if you have already encoded it as `bytes` or
                 `str`.
             timeout: Seconds to wait for the event to be stored. Defaults to 5.
 
         Returns:
-            The id of the event.
+            The ID of the event.
 
         Raises:
             NoQuorumError: If there is no leader, so the event wasn't stored.
@@ -653,14 +652,14 @@ class Topic(Handle, Generic[T]):
         Args:
             values: The payloads, as for `publish`.
             keys: One partition key per value. By default the events have no keys.
-            ids: One idempotency key per value. By default unique ids are assigned.
+            ids: One idempotency key per value. By default unique IDs are assigned.
             metadata: Either one mapping of strings for all events, or a sequence with one per
                 value.
             content_type: The media type of all values, if you have already encoded them.
             timeout: Seconds to wait for each batch to be stored. Defaults to 5.
 
         Returns:
-            The ids of the events, in the order of `values`.
+            The IDs of the events, in the order of `values`.
 
         Raises:
             UncertainError: If the outcome is unknown. If earlier batches succeeded,

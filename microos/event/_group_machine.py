@@ -48,7 +48,7 @@ class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_running: bool = False
     """Whether it is in flight: its handler is running or about to start."""
     crashes: _Count = 0
-    """How many owners have lost their session with it in flight, since its handler last raised."""
+    """The number of owners that have crashed with it in flight since its handler last raised."""
 
 
 class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):

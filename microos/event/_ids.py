@@ -1,6 +1,6 @@
-"""The deduplication window that makes publishing with an id idempotent.
+"""The deduplication window that makes publishing with an ID idempotent.
 
-The window can hold a million ids, so each entry takes only 24 bytes: a hash of the topic and id,
+The window can hold a million IDs, so each entry takes only 24 bytes: a hash of the topic and ID,
 and the event's position. Entries are spread over 4096 hash buckets, each in log order. A lookup
 scans one bucket linearly, which takes up to 3 µs.
 
@@ -19,28 +19,28 @@ from microos._base.hashing import xxh3
 from microos.errors import RemoteProtocolError
 
 WINDOW = 600_000_000
-"""The minimum time for which an id is deduplicated, in microseconds of log time."""
+"""The minimum time for which an ID is deduplicated, in microseconds of log time."""
 
 BUCKETS = 4096
 
 BLOCK_IDS = 4096
 BLOCK_DURATION = 60_000_000
-"""A block is complete once it holds `BLOCK_IDS` ids or is this many microseconds old."""
+"""A block is complete once it holds `BLOCK_IDS` IDs or is this many microseconds old."""
 
 _hash = Struct("<QQ")
 _entry = Struct("<16sQ")
-"""A bucket entry: the hash of an id, and the position of its event."""
+"""A bucket entry: the hash of an ID, and the position of its event."""
 
 
 class IdBlock(msgspec.Struct, frozen=True, array_like=True):
-    """A run of consecutive ids that expire together."""
+    """A run of consecutive IDs that expire together."""
 
     began: int
-    """The log time of the first id, in microseconds."""
+    """The log time of the first ID, in microseconds."""
     newest: int
-    """The log time of the last id, in microseconds."""
+    """The log time of the last ID, in microseconds."""
     last: int
-    """The position of the last id's event."""
+    """The position of the last ID's event."""
     count: int
 
 
@@ -54,22 +54,22 @@ class IdWindowSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class IdWindow:
-    """An index of recent events by topic and id."""
+    """An index of recent events by topic and ID."""
 
     def __init__(self, ids: IdWindowSnapshot) -> None:
         self._expired_until = ids.expired_until
-        """The ids of all events up to this position have expired."""
+        """The IDs of all events up to this position have expired."""
         self._blocks = deque(ids.blocks)
         self._buckets = dict(ids.buckets)
         self._count = sum(block.count for block in ids.blocks)
         if any(len(bucket) % _entry.size for bucket in self._buckets.values()):
-            raise RemoteProtocolError("expected a table of event ids, got a truncated entry")
+            raise RemoteProtocolError("expected a table of event IDs, got a truncated entry")
 
     def __len__(self) -> int:
         return self._count
 
     def find(self, topic: str, id: str) -> int | None:
-        """Return the position of the event with this id, or None if it isn't in the window."""
+        """Return the position of the event with this ID, or None if it isn't in the window."""
         number, hashed = _bucket_and_hash(topic, id)
         bucket = self._buckets.get(number)
         if bucket is None:
@@ -84,7 +84,7 @@ class IdWindow:
         return None if found < 0 else _entry.unpack_from(bucket, found)[1]
 
     def add(self, topic: str, id: str, position: int, time: int) -> None:
-        """Record the id of an event that was appended at log time `time`."""
+        """Record the ID of an event that was appended at log time `time`."""
         number, hashed = _bucket_and_hash(topic, id)
         self._buckets.setdefault(number, bytearray()).extend(_entry.pack(hashed, position))
         self._count += 1

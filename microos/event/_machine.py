@@ -1,10 +1,10 @@
 """State machine 3: the durable event log.
 
-    publish ─▶ duplicate id? ─ yes ▶ position of the original
+    publish ─▶ duplicate ID? ─ yes ▶ position of the original
                   │ no
                   └▶ open chunk ─ 1 MiB ▶ closed chunk ─ past the age or size limit ▶ removed
 
-The state consists of the open chunk, a descriptor for each closed chunk, and the ids of the last
+The state consists of the open chunk, a descriptor for each closed chunk, and the IDs of the last
 ten minutes. The closed chunks themselves aren't part of it: a node writes them to files before it
 takes a snapshot (`event/_chunk_store.py`), and until then they can be rebuilt from the Raft log.
 
@@ -260,7 +260,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             )
         if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
             raise OverloadedError(
-                f"more than {limits.EVENT_IDS_MAX} events with explicit ids were published within "
+                f"more than {limits.EVENT_IDS_MAX} events with explicit IDs were published within "
                 "ten minutes; publish more slowly, or omit `id=`"
             )
         added: dict[str, int] = {}
@@ -382,7 +382,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         )
 
     def check(self) -> None:
-        """Assert all invariants. Cost: O(chunks + ids)."""
+        """Assert all invariants. Cost: O(chunks + IDs)."""
         last = 0
         for closed in self.closed:
             assert last < closed.first <= closed.last

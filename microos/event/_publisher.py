@@ -41,7 +41,7 @@ class _PendingPublish(msgspec.Struct, eq=False):
 
 
 class EventPublisher:
-    """Commits this node's events to the Raft log, acting as the target of a `Combiner`."""
+    """Commits this node's events to the Raft log. It is the target of an `UpdateCombiner`."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel

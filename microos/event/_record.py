@@ -23,7 +23,7 @@ FAILED_GROUP = "microos.group"
 FAILED_REASON = "microos.reason"
 FAILED_ATTEMPTS = "microos.attempts"
 FAILED_ID = "microos.id"
-"""The id of the original event."""
+"""The ID of the original event."""
 
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 
@@ -49,8 +49,8 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     key: str
     """The partition key, or an empty string. Events with the same key are handled in order."""
     id: str
-    """The id that the publisher chose, or else one derived from `position`. Use it to detect
-    redeliveries. It is unique within the topic, except that a retried dead letter keeps the id of
+    """The ID that the publisher chose, or else one derived from `position`. Use it to detect
+    redeliveries. It is unique within the topic, except that a retried dead letter keeps the ID of
     the original event.
     """
     time: float
@@ -64,9 +64,9 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     content_type: str = ""
     """The media type of a pre-encoded value, or an empty string if microos encoded it."""
     trace: str = ""
-    """The hexadecimal id of the trace in which the event was published."""
+    """The hexadecimal ID of the trace in which the event was published."""
     span: str = ""
-    """The hexadecimal id of the publishing span in that trace."""
+    """The hexadecimal ID of the publishing span in that trace."""
     attempt: int = 1
     """The number of this delivery attempt within the consumer group, starting at 1."""
 
@@ -77,7 +77,7 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     topic: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.EVENT_STRING_LENGTH)]
     key: _Text
     id: _Text
-    """Empty if the publisher didn't supply one, in which case the position serves as the id."""
+    """Empty if the publisher didn't supply one, in which case the position serves as the ID."""
     time: Annotated[int, msgspec.Meta(ge=0, lt=1 << 57)]
     """Unix time in microseconds. The bound is before the year 10000, so it is a valid date."""
     origin: _Text
@@ -112,12 +112,12 @@ def key_hash(key: str, position: int) -> int:
 
 
 def id_of(record: EventRecord, position: int) -> str:
-    """Return the id of an event as the application sees it."""
+    """Return the ID of an event as the application sees it."""
     return original_id(record) or record.id or f"{position:x}"
 
 
 def original_id(record: EventRecord) -> str:
-    """Return the original event's id if this is a retried dead letter, or else an empty string."""
+    """Return the original event's ID if this is a retried dead letter, or else an empty string."""
     return "" if record.topic.endswith(DEAD_LETTER_SUFFIX) else record.metadata.get(FAILED_ID, "")
 
 

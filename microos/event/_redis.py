@@ -1,11 +1,11 @@
 """An event store on a Redis stream, for more throughput than a single Raft log can sustain.
 
-    publish ─▶ script: duplicate id? ─ yes ▶ position of the original    one stream per cluster
+    publish ─▶ script: duplicate ID? ─ yes ▶ position of the original    one stream per cluster
                           │ no
                           └▶ XADD, and XTRIM once per second
     read    ◀─ XRANGE in pages, filtered by this node; XREAD waits for the next event
 
-A position packs a stream entry id into one integer: 42 bits of milliseconds and a 21-bit sequence
+A position packs a stream entry ID into one integer: 42 bits of milliseconds and a 21-bit sequence
 number. Consumer groups stay in the Raft log (`event/_group_machine.py`).
 
 The Redis client is blocking, so it runs in worker threads.
@@ -80,7 +80,7 @@ if oldest then
 end
 return {positions, repeated}
 """
-"""A script that appends the records whose ids are new. A record without an id passes the stream's
+"""A script that appends the records whose IDs are new. A record without an ID passes the stream's
 key in place of its own.
 
 Each entry stores a running byte count, so the size of the stream is a simple difference.
@@ -391,13 +391,13 @@ def _uncertain(detail: str, reason: str) -> UncertainError:
 
 
 def _position(entry: bytes) -> int:
-    """Convert a stream entry id to a position."""
+    """Convert a stream entry ID to a position."""
     ms, _, number = entry.partition(b"-")
     return int(ms) << NUMBER_BITS | int(number)
 
 
 def _entry_id(position: int) -> str:
-    """Convert a position to a stream entry id."""
+    """Convert a position to a stream entry ID."""
     return f"{position >> NUMBER_BITS}-{position & (1 << NUMBER_BITS) - 1}"
 
 

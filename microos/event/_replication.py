@@ -78,7 +78,7 @@ class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
     lacking: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX + 1)]
     """The first position of each closed chunk that it has no replica of, in order."""
     declined: int
-    """It has no room in memory for the chunks that start at or before this position."""
+    """The node has no room in memory for the chunks that start at or before this position."""
     is_stopping: bool
     progress: tuple[int, int]
     """See `kernel.log.progress`."""
@@ -199,7 +199,7 @@ class ChunkReplication:
                 for closed in missing
                 for each in inventories.values()
             )
-            # One round proves nothing, because a chunk can move between two responses.
+            # A single round is inconclusive, because a chunk can move between two responses.
             if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
                 self._give_up(missing)
             # Until the node has joined, its list of peers is incomplete.

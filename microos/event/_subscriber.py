@@ -8,8 +8,8 @@ Like a lock, group membership is tied to a session. If the session is lost, the 
 cancelled, because their events may already have gone to another consumer, and the node rejoins.
 
 A partition is released only once its handlers have really ended, threads included. A stopping
-node lets them finish within its grace period (`_cluster/shutdown/leases.py`). It counts none of
-their attempts from then on, because the shutdown may be what makes them fail.
+node lets them finish within its grace period (`_cluster/shutdown/leases.py`). From then on,
+their failures don't count as attempts, because the shutdown itself may be the cause.
 
 A consumer stays out of its group while the authorization policy denies it one of the group's
 topics. With wildcard patterns, it skips the individual events that it isn't allowed to read.
@@ -285,7 +285,7 @@ class GroupConsumer:
         """The member that this node was following when the current read started."""
         self._queued: set[int] = set()
         """The positions of deliveries that haven't reached the handler, for example because they
-        are waiting for a thread. They are removed from the application's thread.
+        are waiting for a thread. The application's thread removes them.
         """
         self.core: ConsumerCore | None = None
         """The core, or None unless this consumer is in its group or joining it."""
@@ -448,7 +448,7 @@ class GroupConsumer:
         return self._leases.stopping.is_reached or self._has_stalled
 
     async def _submit(self, session: NodeSession, command: Command) -> None:
-        """Commit a command, retrying until its outcome is known. Only a rejection is raised."""
+        """Commit a command, retrying until its outcome is known. Raise only if it is rejected."""
         while True:
             try:
                 data = await self._kernel.log.submit(
@@ -553,7 +553,7 @@ class GroupConsumer:
                 core.handled(item.stored)
             else:
                 core.failed(item.stored, item.reason, self._clock.now(), permanent=True)
-        elif session.lost or self._leases.stopping.is_reached:  # It began after the spawn.
+        elif session.lost or self._leases.stopping.is_reached:  # This changed after the spawn.
             core.not_started(item.stored, self._clock.now())
         else:
             error = await self._attempt(item, session)
@@ -649,7 +649,7 @@ class GroupConsumer:
             f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.reason}",
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
-            return True  # It is a dead letter already.
+            return True  # It is already a dead letter.
         is_rejected = False
         while True:
             try:

@@ -72,7 +72,7 @@ BATCH_BYTES = 64 * limits.KIB
 """A batch that reaches either size is sent without waiting for the previous acknowledgement."""
 
 YIELD_EVERY = 64
-"""A publisher yields to the application's other tasks once per this many messages."""
+"""The number of messages after which a publisher yields to the application's other tasks."""
 
 WAIT_MAX = 0.05
 """The maximum number of seconds that backpressure blocks a publisher. After that, no publisher
@@ -137,7 +137,7 @@ class _SubscriptionTarget(NamedTuple):
     node_id: NodeId
     name: str
     is_usable: bool
-    """Whether the instance is alive and not critical. Others are only used as a last resort."""
+    """Whether the instance is alive and not critical. Unusable targets are a last resort."""
 
 
 _Waiting = tuple[MessageEnvelope, Sequence[_SubscriptionTarget]]
@@ -159,7 +159,7 @@ class _MessageOutbox(msgspec.Struct, eq=False):
     calls: int = 0
     """The number of calls in flight."""
     is_slow: bool = False
-    """Whether a publisher timed out waiting for room. None waits again until the node responds."""
+    """Whether a publisher timed out on backpressure, which is then off until the node responds."""
 
 
 _decode: Decoder[list[MessageEnvelope]] = Decoder(
@@ -233,7 +233,7 @@ class MessageBus:
             with recorder.span("publish", topic, durations=self._durations) as span:
                 await self._send_to_all(topic, packed, receivers, span._encode_context(0))
         else:
-            # Start no trace, or a publishing loop would evict the spans of real requests.
+            # Don't start a trace, or a publishing loop would evict the spans of real requests.
             began = recorder.now()
             await self._send_to_all(topic, packed, receivers, b"")
             self._durations.add(topic, "", recorder.now() - began)

@@ -227,7 +227,7 @@ class OAuthApp:
     """Dispatches requests to the authorization server, using a dedicated thread pool.
 
     Args:
-        find: A function that returns the `microos.blocking` node.
+        get_node: A function that returns the `microos.blocking` node.
     """
 
     def __init__(self, get_node: Callable[[], Any]) -> None:

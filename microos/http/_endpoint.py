@@ -9,7 +9,7 @@
 | a stream | server-sent events, or an array if it has the parameter `limit` |
 
 Operations run in the node's thread. A worker thread waits for each of them and encodes its result,
-so neither the node's event loop nor that of the server does that work.
+so that this work blocks neither the node's event loop nor the server's.
 """
 
 from __future__ import annotations
@@ -179,9 +179,7 @@ class OperationEndpoint:
         return given | {name: unquote(value) for name, value in request.names.items()}
 
     def _reject_unused(self, request: ApiRequest) -> None:
-        """Reject input that a write would ignore, since the client may mean it as a
-        precondition.
-        """
+        """Reject input that a write would ignore, since it may be meant as a precondition."""
         method, headers = self._binding.method, request.headers
         if self._binding.has_body and request.query:
             raise RejectedError(f"{method} takes no query; send its parameters in the body")

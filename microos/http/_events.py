@@ -3,7 +3,7 @@
 | event | CloudEvent |
 |---|---|
 | topic | `type` |
-| id | `id`; a received event gets `SOURCE ID`, because only the pair is unique |
+| ID | `id`; a received event gets `SOURCE ID`, because only the pair is unique |
 | origin | `source`, as `/CLUSTER/ORIGIN` |
 | key | `partitionkey`, falling back to `subject` |
 | time, position | `time`, `sequence` |

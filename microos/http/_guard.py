@@ -1,5 +1,4 @@
-"""Authenticates HTTP API requests, which come from accounts or from local holders of the node
-token.
+"""Authenticates HTTP API requests with an account's access token or the node token.
 
 A request with an account's access token may come from anywhere, and needs the scope of the admin
 operation that it runs (`HttpCaller` in `_endpoint.py`). The node token is read-only and local.
@@ -41,7 +40,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
 
     Args:
         scope: The request's ASGI scope.
-        find: A function that returns the `microos.blocking` node.
+        get_node: A function that returns the `microos.blocking` node.
 
     Raises:
         UnauthorizedError: If the request has neither token, or its source isn't allowed.

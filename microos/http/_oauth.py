@@ -144,7 +144,7 @@ class AuthorizationServer:
     """Handles the OAuth endpoints. Its methods block, so they run in worker threads.
 
     Args:
-        find: A function that returns the `microos.blocking` node.
+        get_node: A function that returns the `microos.blocking` node.
     """
 
     def __init__(self, get_node: Callable[[], Any]) -> None:

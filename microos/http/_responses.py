@@ -82,7 +82,7 @@ class ReplicaPosition(Struct):
 
 
 class ResponseMeta(Struct):
-    """The node that responded, and for reads the nodes that it queried."""
+    """The node that responded and, for reads, the nodes that it queried."""
 
     coordinator: str
     time: int

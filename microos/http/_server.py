@@ -19,9 +19,7 @@ STOP_TIMEOUT = 2
 """Seconds to wait for in-flight requests when the server stops."""
 
 REQUEST_TIMEOUT = 20.0
-"""Seconds that a client has to send a complete request, counted from when it connects or starts
-the next request.
-"""
+"""Seconds that a client has to finish a request after connecting or starting to send it."""
 
 DESCRIPTOR_DIVISOR = 4
 """HTTP connections may use at most a quarter of the process's file descriptors."""

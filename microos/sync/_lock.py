@@ -76,7 +76,7 @@ RELEASE_BACKOFF = Backoff(0.1, RELEASE_TIMEOUT)
 
 
 class Lease(Handle):
-    """Proof that you hold a lock or a leadership, along with its fencing token.
+    """Proof that you hold a lock or lead an election, along with its fencing token.
 
     Don't instantiate this class; entering a `Lock` returns a lease.
 
@@ -189,9 +189,8 @@ class Sync(Handle):
     ) -> Lock:
         """Return a distributed lock, which you acquire by entering it with `async with`.
 
-        Waiters are served in FIFO order, so a writer that is waiting for a shared lock keeps new
-        readers out. Locks are not reentrant. See `Lock` for the exceptions that entering and
-        leaving the block can raise.
+        Waiters are served in FIFO order, so new readers queue behind a waiting writer. Locks are
+        not reentrant. See `Lock` for the exceptions that entering and leaving the block can raise.
 
         Args:
             name: The name of the lock, 1 to 256 characters long.
@@ -205,8 +204,8 @@ class Sync(Handle):
                 limits, the lowest one applies.
             shared: If true, acquire a read lock, which can be held together with other shared
                 owners but not with an exclusive one.
-            namespace: The scope of `name`, `"default"` unless you pass another. Locks in different
-                namespaces are independent.
+            namespace: The scope of `name`. Locks in different namespaces are independent. Defaults
+                to `"default"`.
 
         Raises:
             LimitError: If `name` is empty or too long.
@@ -253,7 +252,7 @@ class Sync(Handle):
 
         Args:
             name: The name of the lock.
-            namespace: The namespace that was passed to `lock`, `"default"` unless you pass another.
+            namespace: The namespace that was passed to `lock`. Defaults to `"default"`.
         """
         return self._machine.owner(namespace, name)
 
@@ -263,7 +262,7 @@ class Sync(Handle):
 
     @any_thread
     def leader(self, name: str, *, ttl: float | None = None, wait: float = math.inf) -> Lock:
-        """Return a lock that campaigns for the leadership of an election when you enter it.
+        """Return a lock that campaigns in a leader election when you enter it.
 
         Entering the block waits until this candidate is elected, and leaving it resigns. It raises
         the same exceptions as any other `Lock`. An election is independent of a lock with the same
@@ -271,7 +270,7 @@ class Sync(Handle):
 
         Args:
             name: The name of the election, 1 to 256 characters long.
-            ttl: Seconds for which the leadership is kept after the leader stops responding.
+            ttl: Seconds for which a leader stays elected after it stops responding.
                 Defaults to the `sync.ttl` setting.
             wait: Seconds to wait to be elected. The default is to wait forever.
 
@@ -461,7 +460,7 @@ class Lock(Handle):
     async def _acquire(self) -> Lease:
         """Acquire the lock, unless the node shuts down first."""
         leases = self._kernel.shutdown.leases
-        # Running code may need locks in order to finish, whereas a leadership would be new work.
+        # Running code may need locks in order to finish, whereas becoming leader starts new work.
         phase = leases.stopping if self._namespace == LEADERS else leases.closed
         if not phase.is_reached:
             leases.expect_release(self)

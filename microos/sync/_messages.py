@@ -139,6 +139,6 @@ class LockOwner(msgspec.Struct, frozen=True):
     waiters: int
     """The number of waiters that are queued for the lock."""
     session: SessionId
-    """The id of the session that keeps the lease alive."""
+    """The ID of the session that keeps the lease alive."""
     owner: int
     """A number that distinguishes the owners within that session."""

@@ -353,10 +353,10 @@ def test_a_missing_driver_is_reported(
 def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
     for url, fault in (
         ("postgresql://shop:secret@db", "no database"),
-        ("postgresql://shop:se/cret@db:port/shop", "a different form"),
+        ("postgresql://shop:se/cret@db:port/shop", "an invalid format"),
         ("mysql://shop:secret@db", "no database"),
-        ("mysql://shop:se/cret@db:port/shop", "a different form"),
-        ("mysql://shop:12/cret@db/shop", "a different form"),
+        ("mysql://shop:se/cret@db:port/shop", "an invalid format"),
+        ("mysql://shop:12/cret@db/shop", "an invalid format"),
         ("mysql://shop:secret@db/shop?sslmode=require", "unexpected keyword argument 'sslmode'"),
     ):
         with pytest.raises(ValueError, match=fault) as refused:

@@ -29,9 +29,7 @@ ITEMS_MAX = 1000
 
 class CallOutcome(Struct):
     result: Any
-    """The return value or, for a streaming endpoint, up to 1000 items received before the
-    timeout.
-    """
+    """The return value or, for a stream, up to 1,000 items received before the timeout."""
     is_complete: bool
     """False if the stream had more items."""
     duration_ms: float

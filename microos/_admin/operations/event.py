@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 GROUPS["event"] = """Publish, read and manage durable events.
 
-    When you read events, TOPIC is a pattern in which `*` matches one word and `**` matches any
-    number of words. It defaults to all topics except system topics and dead-letter topics.
+    When you read events, TOPIC is a pattern in which `*` matches one segment and `**` matches any
+number of segments. It defaults to all topics except platform topics and dead letter topics.
     """
 
 UNITS = {
@@ -125,8 +125,8 @@ async def subscribe(
 ) -> AsyncIterator[MessageReceived]:
     """Print transient messages as they are published.
 
-    In a PATTERN, `*` matches one word of a topic and `**` matches any number of words. The command
-    runs until it is interrupted.
+    In a PATTERN, `*` matches one segment of a topic and `**` matches any number of segments. The
+    command runs until it is interrupted.
 
     Args:
         group: Join this consumer group, whose consumers share the messages between them.
@@ -149,7 +149,7 @@ async def publish(
     VALUE is JSON, so a string needs double quotes or --text.
 
     Args:
-        key: The ordering key. Events with the same key are handled in order.
+        key: The partition key. Events with the same key are handled in order.
         id: The event ID. An event is dropped as a duplicate if its ID was published to the topic in
             the last ten minutes.
 
@@ -319,8 +319,8 @@ async def delete_group(
 ) -> GroupDeleted:
     """Delete a consumer group that has no consumers.
 
-    Deleting a group that doesn't exist isn't an error. If a consumer joins GROUP later, the group
-    is created anew and by default handles all retained events again.
+    The group's offsets are deleted too. If a consumer joins GROUP later, the group is recreated and
+    by default handles all retained events again.
 
     Example:
         microos event delete-group mailer

@@ -24,9 +24,7 @@ BucketName = Annotated[
 ]
 Key = Annotated[str, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
 KeyVersion = Annotated[str, Meta(pattern=r"^[0-9]{1,39}$"), CliSyntax(metavar="VERSION")]
-"""A version as a decimal string, because neither MessagePack nor JavaScript has 128-bit
-integers.
-"""
+"""A version as a decimal string, because MessagePack and JavaScript lack 128-bit integers."""
 
 
 class KeyValue(Struct):

@@ -1,4 +1,4 @@
-"""Operations that hold distributed locks and leaderships, and list their holders."""
+"""Operations that hold distributed locks, run leader elections and list the holders."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ class NodeDetail(Struct):
     cpu: float | None = None
     """Its CPU usage as a fraction of one core, or null if it didn't respond."""
     version: str | None = None
-    """Like the next two fields, this comes from the node's last report, and is null without one."""
+    """This and the next two fields come from the node's last report, and are null without one."""
     memory_bytes: int | None = None
     uptime_s: float | None = None
 

@@ -82,9 +82,7 @@ class PolicyVerdict(Struct):
 def decide(
     auth: Auth, resource: str, account: str, source: str, scope: str | None = None
 ) -> Decision:
-    """Return the policy's decision, taking the scope that an admin operation requires into
-    account.
-    """
+    """Return the policy's decision, including the scope check for an admin operation."""
     for each in operations().values():
         if each.scope and COMMAND + each.resource == resource:
             scope = command_scope(each.scope, auth.accounts.get(account).scopes if account else ())

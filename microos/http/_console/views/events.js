@@ -110,7 +110,7 @@ function Topic({ name, groups = [] }) {
               <th>Time</th>
               <th class="mid">Key</th>
               <th>Value</th>
-              <th class="mid">Producer</th>
+              <th class="mid">Publisher</th>
               <th class="n">Trace</th>
             </tr>
           </thead>

@@ -1,4 +1,4 @@
-// Locks: their holders, and elected leaders.
+// Locks: lock holders and elected leaders.
 import { useCluster } from "../context.js";
 import { formatAge } from "../format.js";
 import { html } from "../html.js";

@@ -20,7 +20,8 @@ function arc(radius, fromSlot, toSlot) {
   return `M${point(fromSlot + 0.06)}A${radius} ${radius} 0 0 1 ${point(toSlot - 0.06)}`;
 }
 
-// Returns the SVG path of the slots whose owner of `replica` matches. Adjacent slots share an arc.
+// Returns the SVG path of the slots whose owner at index `replica` satisfies `matches`. Adjacent
+// slots share an arc.
 function arcs(owners, replica, matches) {
   const radius = 140 - replica * 13;
   let path = "";
