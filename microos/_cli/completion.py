@@ -21,7 +21,7 @@ TIMEOUT = 0.3
 LEADERS = "microos.leader"
 """The election namespace, duplicated from `sync/_lock.py` because that module imports trio."""
 
-EVENTS = 100
+RECENT_EVENTS = 100
 """The number of recent events whose topics are suggested."""
 
 SHELL_SAFE = re.compile(r"[\w./@][\w./@:+=,%-]*")
@@ -79,7 +79,7 @@ def endpoints(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
 
 @_completer
 def topics(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
-    with client.stream("event.search", limit=EVENTS, reverse=True) as events:
+    with client.stream("event.search", limit=RECENT_EVENTS, reverse=True) as events:
         return [event["topic"] for event in events]
 
 

@@ -27,7 +27,7 @@ def console(target: CommandTarget, url: str | None, api: bool) -> None:
             f"this node doesn't serve HTTP, but {other['name']!r} does; run `microos console "
             f"--node {other['address']}`"
         )
-    base = url or url_of(access["address"])
+    base = url or loopback_url(access["address"])
     scheme, _, rest = base.rstrip("/").rpartition("://")
     page = f"{scheme or 'http'}://{rest}/#token={access['token']}"
     api_url = f"{scheme or 'http'}://microos:{access['token']}@{rest}/api/v1/"
@@ -50,7 +50,7 @@ def _find_http_server(target: CommandTarget) -> dict[str, Any] | None:
     return None
 
 
-def url_of(address: str) -> str:
+def loopback_url(address: str) -> str:
     """Return the loopback URL of the HTTP server that listens on `address`.
 
     Raises:

@@ -46,7 +46,7 @@ from microos._cli.target import (
 ECHOED_VALUE_MAX = 60
 """Error messages truncate values to this many characters."""
 
-LOCAL: dict[str, click.Command] = {}
+LOCAL_COMMANDS: dict[str, click.Command] = {}
 """The commands that don't talk to a node."""
 
 _custom: dict[str, click.Command] = {}
@@ -74,7 +74,7 @@ class CommandTable(Mapping[str, click.Command]):
     def __iter__(self) -> Iterator[str]:
         below = [
             each
-            for each in (*LOCAL, *_custom, *_declared_commands())
+            for each in (*LOCAL_COMMANDS, *_custom, *_declared_commands())
             if each.startswith(self._prefix)
         ]
         return iter({each.removeprefix(self._prefix).split()[0]: None for each in below})
@@ -84,8 +84,8 @@ class CommandTable(Mapping[str, click.Command]):
 
     def __getitem__(self, name: str) -> click.Command:
         words, declared = self._prefix + name, _declared_commands()
-        if words in LOCAL:
-            return LOCAL[words]
+        if words in LOCAL_COMMANDS:
+            return LOCAL_COMMANDS[words]
         if words in declared or words in _custom:
             return _build_command(name, declared.get(words), _custom.get(words))
         subcommands: Any = CommandTable(f"{words} ")

@@ -8,15 +8,15 @@ from microos._cli.target import CommandTarget, click, print_json
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import UnauthorizedError, UnavailableError
 
-PROBLEMS = 3
+PROBLEMS_MAX = 3
 """The number of problems to show. `microos doctor` shows them all."""
 
-START = """
+NO_NODE_HINTS = """
 microos-node                         start a node on this machine
 microos overview --node HOST:PORT    connect to a remote node
 microos --help                       list all commands"""
 
-NEXT = """
+NEXT_STEP_HINTS = """
 microos top       watch calls and nodes
 microos --help    list all commands"""
 
@@ -38,7 +38,7 @@ def overview(target: CommandTarget) -> int:
         if target.as_json:
             raise
         fact, _, _ = str(error).partition("; ")
-        click.echo(f"{escape_for_terminal(fact)}\n{START}")
+        click.echo(f"{escape_for_terminal(fact)}\n{NO_NODE_HINTS}")
         return UNAVAILABLE
     if target.as_json:
         summary = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
@@ -51,8 +51,8 @@ def overview(target: CommandTarget) -> int:
         facts.append(f"{services} services" if services != 1 else "1 service")
     facts.append(f"leader {status['leader']}" if status["leader"] else "no leader")
     click.echo(escape_for_terminal(f"cluster {target.cluster}: {', '.join(facts)}"))
-    target.render("doctor", problems[:PROBLEMS])
-    if len(problems) > PROBLEMS:
-        click.echo(f"and {len(problems) - PROBLEMS} more: microos doctor")
-    click.echo(NEXT)
+    target.render("doctor", problems[:PROBLEMS_MAX])
+    if len(problems) > PROBLEMS_MAX:
+        click.echo(f"and {len(problems) - PROBLEMS_MAX} more: microos doctor")
+    click.echo(NEXT_STEP_HINTS)
     return 0

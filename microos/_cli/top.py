@@ -28,7 +28,7 @@ from microos._cli.target import CommandTarget
 from microos._telemetry.log_record import escape_for_terminal
 from microos.metrics._traffic import PERIODS, CallSeries, Reports
 
-REFRESH = 1.0
+REFRESH_INTERVAL = 1.0
 """Seconds between refreshes."""
 
 NAME_MIN = 16
@@ -82,7 +82,7 @@ def top(target: CommandTarget, *, once: bool) -> None:
             while pressed is not None:
                 width, height = screen.console.size
                 screen.draw([*format_tables(statistics, sort, width, height - 2), "", help])
-                pressed = read_key(started + REFRESH - time.monotonic())
+                pressed = read_key(started + REFRESH_INTERVAL - time.monotonic())
                 if pressed == "q":
                     return
                 if pressed and pressed in "12345":

@@ -170,7 +170,7 @@ class DatabaseBackend(Protocol):
     has_transactions: bool
     """Whether `write` can apply several writes atomically."""
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """Classify an exception by what it means for a write.
 
         Args:

@@ -5,7 +5,7 @@
 
 Writes are lightweight transactions. Each field has a storage-attached index (SAI), which supports
 equality and ranges of numbers and timestamps. Other conditions and sorting are evaluated on the
-client side, scanning at most `READ_MAX` rows per page.
+client side, scanning at most `SCAN_ROWS_MAX` rows per page.
 
 Unsorted searches return rows in token order, which is the order of the hashes of their IDs.
 """
@@ -50,7 +50,7 @@ try:
 except ImportError as error:
     raise ImportError(missing_extra("the Cassandra backend", "cassandra")) from error
 
-READ_MAX = 10_000
+SCAN_ROWS_MAX = 10_000
 """The maximum number of rows that one search may scan."""
 
 FETCH_SIZE = 100
@@ -112,7 +112,7 @@ class CassandraBackend:
         # Serialize writes per row, because contending lightweight transactions can time out.
         self._writing = [threading.Lock() for _ in range(8 * threads)]
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         if isinstance(error, NoHostAvailable):
             # Writes are never retried, so this means that none was sent.
@@ -294,10 +294,10 @@ class CassandraBackend:
                 results.append(chain(result))  # A result set would restart on each `iter`.
             merged = heapq.merge(*results, key=operator.itemgetter(0))
             for number, (_, *found) in enumerate(merged):
-                if number == READ_MAX:
+                if number == SCAN_ROWS_MAX:
                     raise RejectedError(
                         f"table {table!r}: Cassandra has no index for this search, and more than "
-                        f"{READ_MAX} records would be scanned; add an equality condition, or omit "
+                        f"{SCAN_ROWS_MAX} records would be scanned; add an equality condition, or omit "
                         "`order_by`"
                     )
                 row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]

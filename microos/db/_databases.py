@@ -192,7 +192,7 @@ class Databases(Handle):
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """
-        from microos.db._service import ServedDatabase, service_of  # Few nodes need it.
+        from microos.db._service import ServedDatabase, build_database_service  # Few nodes need it.
 
         require_str("name", name)
         require_str("url", url)
@@ -216,7 +216,7 @@ class Databases(Handle):
             url=url,
             threads=threads,
         )
-        service = service_of(served, self._events)
+        service = build_database_service(served, self._events)
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:

@@ -84,7 +84,7 @@ class OpenSearchBackend:
         }
         self._client = Client(**self._options)
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         if isinstance(error, exceptions.ConnectionError):
             was_connected = not isinstance(error.info, ConnectTimeoutError | NewConnectionError)

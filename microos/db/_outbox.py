@@ -43,7 +43,7 @@ SLOW_POLL_INTERVAL = 5.0
 REPORT_INTERVAL = 60.0
 """Seconds between reports that a topic is at its quota."""
 
-WRITE_TIME = 60.0
+COMMIT_DELAY_MAX = 60.0
 """An upper bound in seconds on how long a write can take to commit."""
 
 _decode = msgspec.json.Decoder(bytes).decode
@@ -110,7 +110,7 @@ async def publish_events(
         if found.next and records:
             continue
         # Only move past old pages, since an uncommitted write may still land in a recent one.
-        if found.next and found.rows[-1].version < now - WRITE_TIME * 1e6:
+        if found.next and found.rows[-1].version < now - COMMIT_DELAY_MAX * 1e6:
             after = found.next
             continue
         if full and clock.now() > report:

@@ -160,7 +160,7 @@ class ServedDatabase:
         except MicroosError:
             raise
         except Exception as error:
-            kind = database.backend.meaning_of(error)
+            kind = database.backend.classify_error(error)
             if kind is None:
                 raise
             if kind is UncertainError and not writes:
@@ -342,7 +342,7 @@ class DatabaseService(Service):
     _passes_errors_through = True
 
 
-def service_of(served: ServedDatabase, events: Events) -> Service:
+def build_database_service(served: ServedDatabase, events: Events) -> Service:
     """Build the service that table handles call.
 
     Args:

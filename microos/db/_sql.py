@@ -46,7 +46,7 @@ CONNECTION_MAX_AGE = 200.0
 PURGE_BATCH_SIZE = 900
 """The number of rows that one `purge` deletes. Old SQLite versions allow only 999 parameters."""
 
-DATABASE = "_database"
+ID_TABLE = "_database"
 """The table that stores the ID of the database."""
 
 COLUMNS = "_id, _version, _created, _expires, _data"
@@ -162,7 +162,7 @@ class SQLBackend:
         """
         cursor.execute(statement.replace("?", "%s"), values)
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`. Writes are transactional, so only a commit can be uncertain."""
         if isinstance(error, _UncertainCommitError):
             return UncertainError
@@ -185,14 +185,14 @@ class SQLBackend:
     def identify(self, proposed: str) -> str:
         """See `DatabaseBackend`."""
         try:
-            row = self.read(DATABASE, "id")
+            row = self.read(ID_TABLE, "id")
         except self._missing_table_error:
-            self.prepare(DATABASE, {})
+            self.prepare(ID_TABLE, {})
             row = None
         if row is None:
             # Another node may win the race, so read the ID back.
-            self.write([RowWrite(DATABASE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
-            row = self.read(DATABASE, "id")
+            self.write([RowWrite(ID_TABLE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
+            row = self.read(ID_TABLE, "id")
             assert row is not None
         return row.data
 
@@ -206,7 +206,7 @@ class SQLBackend:
     def tables(self) -> Mapping[str, FieldKinds]:
         """See `DatabaseBackend`."""
         found = self._tables()
-        found.pop(DATABASE, None)
+        found.pop(ID_TABLE, None)
         return found
 
     def _tables(self) -> dict[str, FieldKinds]:

@@ -109,12 +109,12 @@ class SQLiteBackend(SQLBackend):
     ) -> None:
         cursor.execute(statement, [_to_sqlite(value) for value in values])
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`. A failed transaction is always rolled back."""
         # An invalid statement raises `OperationalError`, just as a full disk does.
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_ERROR:
             return RejectedError
-        kind = super().meaning_of(error)
+        kind = super().classify_error(error)
         return UnavailableError if kind is UncertainError else kind
 
     def _create_table(self, table: str) -> Iterator[str]:

@@ -128,7 +128,7 @@ class Table(Handle, Generic[T]):
         self._keys = {field.name: key for each in records for key, field in each.fields.items()}
         self._keys |= {key: key for key in self._keys.values()}
         """Searches accept both the attribute name of a field and its alias."""
-        self._schema = TableDefinition(name, None if type is Any else fields_of(self._codec))
+        self._schema = TableDefinition(name, None if type is Any else indexable_fields(self._codec))
 
     # Reading.
 
@@ -444,19 +444,21 @@ def _is_name(name: str) -> bool:
     return re.match(NAME, name) is not None and len(name) <= limits.DB_NAME_LENGTH
 
 
-def fields_of(codec: Codec[Any]) -> dict[str, FieldKind]:
+def indexable_fields(codec: Codec[Any]) -> dict[str, FieldKind]:
     """Return the kinds of a type's indexable fields, by JSON key."""
     fields: dict[str, FieldKind] = {}
     match members_of(codec.shape):
         case [Shape(kind="record") as record]:
             for key, field in record.fields.items():
-                match list({kind for each in members_of(field.shape) for kind in _kinds_of(each)}):
+                match list(
+                    {kind for each in members_of(field.shape) for kind in _field_kinds(each)}
+                ):
                     case [str() as kind] if _is_name(key):
                         fields[key] = kind
     return fields
 
 
-def _kinds_of(shape: Shape) -> Iterator[FieldKind | None]:
+def _field_kinds(shape: Shape) -> Iterator[FieldKind | None]:
     """Yield the field kinds that a type's values can have, with None for unindexable ones."""
     classes = [shape.cls]
     if shape.kind == "custom":  # Such as AwareDatetime, EmailStr or HttpUrl.

@@ -42,7 +42,7 @@ from microos.event._record import (
     EventRecord,
     StoredEvent,
     decode_record,
-    id_of,
+    effective_id,
 )
 from microos.event._topic import DEAD_LETTER_SUFFIX
 
@@ -91,7 +91,7 @@ class DeadLetter(msgspec.Struct, frozen=True):
         record = decode_record(self.stored.record)
         metadata = {
             **record.metadata,
-            FAILED_ID: id_of(record, self.stored.position),
+            FAILED_ID: effective_id(record, self.stored.position),
             FAILED_GROUP: group,
             FAILED_REASON: self.reason[: limits.EVENT_STRING_LENGTH],
             FAILED_ATTEMPTS: str(self.attempts),

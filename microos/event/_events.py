@@ -39,7 +39,7 @@ from microos.event._record import (
     StoredEvent,
     decode_event,
     decode_record,
-    id_of,
+    effective_id,
     original_id,
     packed_value,
 )
@@ -187,7 +187,7 @@ class Events(Handle):
                 repeated = frozenset(published.repeated)
                 for i, position in enumerate(published.positions):
                     record = records[len(ids)]
-                    ids.append(id_of(record, position))
+                    ids.append(effective_id(record, position))
                     if i not in repeated and not original_id(record):
                         self._messages.forward_event(record.topic, _message_payload(record), packed)
         return ids

@@ -111,7 +111,7 @@ def key_hash(key: str, position: int) -> int:
     return (xxh3(key.encode()) if key else position) & 0xFFFF_FFFF
 
 
-def id_of(record: EventRecord, position: int) -> str:
+def effective_id(record: EventRecord, position: int) -> str:
     """Return the ID of an event as the application sees it."""
     return original_id(record) or record.id or f"{position:x}"
 
@@ -171,21 +171,21 @@ def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
             value = codec.decode(packed_value(record, codec.hint))
     except ValueError as error:
         if codec.hint is Any:
-            return event_of(record, stored.position, record.data)
+            return build_event(record, stored.position, record.data)
         raise RejectedError(
-            f"event {id_of(record, stored.position)} of {record.topic!r} is not of type "
+            f"event {effective_id(record, stored.position)} of {record.topic!r} is not of type "
             f"{type_name(codec.hint)}: {error}; use the same type as the publisher"
         ) from error
-    return event_of(record, stored.position, value)
+    return build_event(record, stored.position, value)
 
 
-def event_of(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:
+def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:
     """Build an `Event` from a record and its decoded value."""
     return Event(
         record.topic,
         value,
         record.key,
-        id_of(record, position),
+        effective_id(record, position),
         record.time / 1e6,
         record.origin,
         position,

@@ -97,7 +97,7 @@ this much earlier.
 TIMEOUT = 5.0
 """Seconds to wait for a connection, and then for a response."""
 
-BLOCK = 1000
+XREAD_BLOCK_MS = 1000
 """Milliseconds that one `XREAD` blocks waiting for an event."""
 
 THREADS = 32
@@ -343,7 +343,7 @@ class RedisLog:
         """Block in a single `XREAD` on behalf of all readers, and then wake them."""
         streams = {self._stream: _entry_id(after)}
         try:
-            await self._run(partial(self._client.xread, streams, count=1, block=BLOCK))
+            await self._run(partial(self._client.xread, streams, count=1, block=XREAD_BLOCK_MS))
         except MicroosError:
             pass  # Each reader gets the error from its own next request.
         finally:

@@ -49,7 +49,7 @@ HOLDINGS = "microos.event.holdings"
 CHUNK_TIMEOUT = 10.0
 """Seconds to wait for one chunk."""
 
-HOLDINGS_TIMEOUT = 2.0
+INVENTORY_TIMEOUT = 2.0
 """Seconds to wait for a node's `ChunkInventory`."""
 
 CONCURRENT_FETCHES = 4
@@ -222,7 +222,7 @@ class ChunkReplication:
 
     async def _request_inventories(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:
         """Return the inventories of the nodes that respond."""
-        deadline = self._clock.now() + HOLDINGS_TIMEOUT
+        deadline = self._clock.now() + INVENTORY_TIMEOUT
         body = encode(self._is_stopping)
         inventories: dict[NodeId, ChunkInventory] = {}
 

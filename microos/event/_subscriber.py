@@ -59,10 +59,10 @@ from microos.event._record import (
     FAILED_GROUP,
     EventRecord,
     StoredEvent,
+    build_event,
     decode_record,
-    event_of,
+    effective_id,
     has_json,
-    id_of,
     packed_value,
 )
 from microos.event._store import READ_WAIT, EventStore
@@ -85,7 +85,7 @@ Events that were handled within this window before a crash are redelivered.
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
 
-MISSING_WAIT = 60.0
+UNAVAILABLE_EVENTS_TIMEOUT = 60.0
 """Seconds that a consumer waits for events that no node can supply, before it skips them."""
 
 RETRY_DELAY = 1.0
@@ -502,7 +502,7 @@ class GroupConsumer:
             if page is None:
                 continue
             now = self._clock.now()
-            give_up_at = min(give_up_at, now + MISSING_WAIT) if page.missing else inf
+            give_up_at = min(give_up_at, now + UNAVAILABLE_EVENTS_TIMEOUT) if page.missing else inf
             if now < give_up_at < inf:
                 await self._clock.sleep_until(now + RETRY_DELAY)
             else:
@@ -636,14 +636,14 @@ class GroupConsumer:
             )
         except MicroosError as error:
             # The handler's traceback is logged separately, and doesn't identify the event.
-            id = id_of(record, stored.position)
+            id = effective_id(record, stored.position)
             self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
             return error
 
     async def _store_dead_letter(self, letter: DeadLetter) -> bool:
         """Publish a dead letter. Return False if that has to be left to the next owner."""
         record = decode_record(letter.stored.record)
-        id = id_of(record, letter.stored.position)
+        id = effective_id(record, letter.stored.position)
         self._report_failure(
             record.topic,
             f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.reason}",
@@ -691,5 +691,5 @@ def _arguments(
         raise RejectedError(reason, endpoint=endpoint) from error
     arguments: tuple[object, ...] = (value, record.topic) if subscriber.takes_topic else (value,)
     if subscriber.takes_event:
-        arguments = (value, event_of(record, stored.position, None, attempt))
+        arguments = (value, build_event(record, stored.position, None, attempt))
     return (msgspec.json.encode(arguments), JSON) if is_json else (encode(arguments), 0)

@@ -78,10 +78,10 @@ BODY_MAX = 2 * MIB
 QUEUE_TIMEOUT = 10.0
 """Seconds that a request may wait for a thread. By then, its client has probably given up."""
 
-HEARTBEAT = 1.0
+HEARTBEAT_INTERVAL = 1.0
 """Seconds after which an idle stream sends a keep-alive comment and revalidates its token."""
 
-TOKEN = "microos.token"
+TOKEN_SCOPE_KEY = "microos.token"
 """The ASGI scope key under which `GuardMiddleware` stores the result of `authenticate`."""
 
 LOGINS_MAX, LOGINS_WAITING = 8, 64
@@ -280,7 +280,7 @@ class GuardMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            scope[TOKEN] = await run_in_threadpool(authenticate, scope, self._get_node)
+            scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
             response = _failure(error)
             if response.status_code == 401:
@@ -308,7 +308,7 @@ def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
         return node
 
     def index(request: Request) -> RawResponse:
-        if request.scope[TOKEN]:
+        if request.scope[TOKEN_SCOPE_KEY]:
             caller = HttpCaller.of(find_node(), _api_request(request))
             caller.wait_for(caller.authorize(operations()["status"], {}))
         paths = [binding.path for binding in exposed if binding.method == "GET"]
@@ -351,7 +351,7 @@ class OperationApp:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
         try:
-            check_scope(scope[TOKEN], self._binding.operation.scope)
+            check_scope(scope[TOKEN_SCOPE_KEY], self._binding.operation.scope)
             if self._binding.is_event_stream:
                 return await self._stream(request, send)
             body = await read_body(request) if self._binding.has_body else b""
@@ -395,7 +395,7 @@ async def _until_stopped(
     with suppress(*REQUEST_ERRORS):
         while chunk and not getattr(server, "should_exit", False):
             yield chunk
-            chunk = await _read(reader, HEARTBEAT)
+            chunk = await _read(reader, HEARTBEAT_INTERVAL)
 
 
 async def _read(reader: StreamReader, timeout: float) -> bytes:
@@ -409,7 +409,9 @@ def _api_request(request: Request, body: bytes = b"") -> ApiRequest:
     scope = request.scope
     path = scope["path"].removeprefix(scope["root_path"])
     parameters = request.path_params, request.query_params
-    return ApiRequest(request.method, path, scope[TOKEN], request.headers, *parameters, body)
+    return ApiRequest(
+        request.method, path, scope[TOKEN_SCOPE_KEY], request.headers, *parameters, body
+    )
 
 
 def _failure(error: Exception) -> Response:

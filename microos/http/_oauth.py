@@ -64,7 +64,7 @@ COOKIE = "microos_login"
 ENDPOINT = re.compile(r"/(oauth|\.well-known)/[^/]+$")
 """Matches the part of a request URL that follows the server's base URL."""
 
-KEY = re.compile(r"[A-Za-z0-9_-]{43}")
+BASE64URL_32_BYTES = re.compile(r"[A-Za-z0-9_-]{43}")
 """Matches 32 bytes in base64url, the form of PKCE challenges and of the CSRF cookie."""
 
 HEADERS = {
@@ -324,7 +324,7 @@ class AuthorizationServer:
                 error=error.reason, error_description=sanitize_description(str(error))
             )
         problem, status, cookie = "", 200, request.cookies.get(COOKIE, "")
-        if not KEY.fullmatch(cookie):
+        if not BASE64URL_32_BYTES.fullmatch(cookie):
             cookie = ""
         if form.get("answer") == "deny":
             return redirect_back(error="access_denied")
@@ -370,7 +370,7 @@ def _check_login(query: Mapping[str, str], client: Account, scopes: Iterable[str
     if query.get("response_type") != "code":
         raise _oauth_error("unsupported_response_type", "response_type must be code")
     challenge = query.get("code_challenge", "")
-    if query.get("code_challenge_method") != "S256" or not KEY.fullmatch(challenge):
+    if query.get("code_challenge_method") != "S256" or not BASE64URL_32_BYTES.fullmatch(challenge):
         raise _oauth_error(
             "invalid_request",
             "PKCE is required: send code_challenge and code_challenge_method=S256",

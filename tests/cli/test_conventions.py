@@ -21,7 +21,7 @@ from microos._admin.parameters import parse_time
 from microos._admin.registry import operations
 from microos._cli import daemon, logs, recover
 from microos._cli.commands import cli, run
-from microos._cli.derived import LOCAL
+from microos._cli.derived import LOCAL_COMMANDS
 from microos._cli.groups import summary_of
 from microos._cli.target import CommandTarget, Duration
 from microos._cli.top import format_tables
@@ -148,7 +148,7 @@ def test_a_time_can_be_absolute() -> None:
 
 
 @pytest.mark.usefixtures("no_node")
-@pytest.mark.parametrize("words", sorted(COMMANDS.keys() - LOCAL.keys()))
+@pytest.mark.parametrize("words", sorted(COMMANDS.keys() - LOCAL_COMMANDS.keys()))
 def test_global_options_work_in_every_position(words: str) -> None:
     options = ["--node", "10.0.0.1:1", "--cluster=shop", "--timeout", "1m", "--json"]
     line = [*words.split(), *required_arguments(words), *["--yes"] * (words in DESTRUCTIVE)]
@@ -160,7 +160,7 @@ def test_global_options_work_in_every_position(words: str) -> None:
         assert caught.value.args == (CommandTarget("10.0.0.1:1", "shop", 60.0, as_json=True),)
 
 
-@pytest.mark.parametrize("words", sorted(LOCAL))
+@pytest.mark.parametrize("words", sorted(LOCAL_COMMANDS))
 def test_commands_without_a_node_tolerate_global_options(words: str) -> None:
     line = ["--node", "10.0.0.1:1", "--json", words, *required_arguments(words), "--timeout", "1s"]
 

@@ -37,7 +37,7 @@ class Connection:
         self._password = unquote(parts.password or "")
         self._server = SERVERS.setdefault(parts.hostname or "", Server())
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         if isinstance(error, PermissionError):
             return RejectedError
         return UnavailableError if isinstance(error, ConnectionError) else None

@@ -76,7 +76,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
         try:
             backends[-1].tables()
         except Exception as error:
-            if backends[-1].meaning_of(error) is None:
+            if backends[-1].classify_error(error) is None:
                 raise
             return False
         return True
@@ -155,7 +155,7 @@ def test_a_url_can_require_tls(cassandra: str) -> None:
     backend = open_backend(cassandra.replace("cassandra:", "cassandra+tls:", 1), 1)
     with pytest.raises(Exception, match="SSL") as refused:  # The server has no certificate.
         backend.identify("")
-    assert backend.meaning_of(refused.value) is UnavailableError
+    assert backend.classify_error(refused.value) is UnavailableError
 
 
 @pytest.mark.parametrize("kind", ["cassandra", "opensearch"])

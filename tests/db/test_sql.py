@@ -169,7 +169,7 @@ def test_a_restarted_server_is_used_without_an_error(
             server.stop()
             if begun:
                 cursor.execute("DELETE FROM restarts")
-        assert backend.meaning_of(raised.value) is expected
+        assert backend.classify_error(raised.value) is expected
 
     backend.prepare("restarts", {})
     # Open every connection in the pool.
@@ -179,7 +179,7 @@ def test_a_restarted_server_is_used_without_an_error(
     fails_as(UnavailableError, begun=True)
     with pytest.raises(Exception, match="refused") as refused:
         backend.read("restarts", "a")
-    assert backend.meaning_of(refused.value) is UnavailableError
+    assert backend.classify_error(refused.value) is UnavailableError
     server.start()
     assert write("b")
     fails_as(UncertainError, begun=False)
@@ -189,7 +189,7 @@ def test_a_restarted_server_is_used_without_an_error(
 
     with pytest.raises(Exception, match=r"(?i)missing") as rejected:
         backend.read("missing", "a")
-    assert backend.meaning_of(rejected.value) is RejectedError
+    assert backend.classify_error(rejected.value) is RejectedError
 
 
 def test_nodes_can_add_fields_to_one_table_concurrently(server: Server) -> None:
@@ -225,7 +225,7 @@ def test_a_url_can_require_tls(server: Server) -> None:
     backend = open_backend(f"{server.url}?{option}", THREADS)
     with pytest.raises(Exception, match="SSL") as refused:  # The server has no certificate.
         backend.identify("")
-    assert backend.meaning_of(refused.value) is UnavailableError
+    assert backend.classify_error(refused.value) is UnavailableError
 
 
 @dataclass(frozen=True)

@@ -138,11 +138,11 @@ def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
     missing = SQLiteBackend(f"sqlite:///{tmp_path}/missing/shop.db", 1)
     with pytest.raises(sqlite3.OperationalError, match=r"cannot open .*missing/shop.db") as raised:
         missing.identify("")
-    assert missing.meaning_of(raised.value) is UnavailableError
+    assert missing.classify_error(raised.value) is UnavailableError
 
     with pytest.raises(sqlite3.OperationalError, match="reserved") as raised:
         SQLiteBackend("sqlite://", 1).prepare("sqlite_orders", {})
-    assert missing.meaning_of(raised.value) is RejectedError
+    assert missing.classify_error(raised.value) is RejectedError
 
 
 def test_writes_from_one_node_never_wait_for_the_file_lock(

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from microos._values import codec_of
-from microos.db._table import Table, fields_of
+from microos.db._table import Table, indexable_fields
 from microos.errors import LimitError
 
 
@@ -79,7 +79,7 @@ class Model(pydantic.BaseModel):
 )
 def test_scalar_fields_are_indexed(of: Any, fields: str) -> None:
     assert (
-        " ".join(f"{name}:{kind}" for name, kind in fields_of(codec_of(of, "table")).items())
+        " ".join(f"{name}:{kind}" for name, kind in indexable_fields(codec_of(of, "table")).items())
         == fields
     )
 

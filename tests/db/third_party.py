@@ -31,7 +31,7 @@ class Dictionary:
         self._rows: dict[str, Rows] = {}
         self._lock = threading.Lock()
 
-    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
         return None
 
     def identify(self, proposed: str) -> str:
