@@ -145,12 +145,12 @@ def measure(
     slow.speed, failing.fails, silent.is_silent = 0.1, True, True
     model.run(until=WARM_UP)
     model.run(until=WARM_UP + seconds)
-    calls = model.picked.total() + model.refused
+    calls = model.picked.total() + model.rejected
     return PolicyResult(
         name,
         1000 * model.quantile(0.5),
         1000 * model.quantile(0.99),
-        (model.failures + model.refused) / calls,
+        (model.failures + model.rejected) / calls,
     )
 
 

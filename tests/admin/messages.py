@@ -46,7 +46,7 @@ class Item:
 
 
 @dataclass
-class Answer:
+class Response:
     id: int
     result: Any
 
@@ -65,18 +65,18 @@ class End:
 
 
 @dataclass
-class Beat:
+class StreamHeartbeat:
     pass
 
 
-def decoded(message: ControlMessage) -> Item | Answer | Failure | End | Beat:
+def decoded(message: ControlMessage) -> Item | Response | Failure | End | StreamHeartbeat:
     """Decode a message from the node."""
     if isinstance(message, rpc.FailureFrame):
         return Failure(message.id, message.error, message.reason, message.message)
     assert isinstance(message, rpc.ResponseFrame)
     if not message.body:
-        return Beat() if message.metadata else End(message.id)
-    return (Item if message.metadata else Answer)(message.id, decode_value(message.body))
+        return StreamHeartbeat() if message.metadata else End(message.id)
+    return (Item if message.metadata else Response)(message.id, decode_value(message.body))
 
 
 async def invoke(node: Any, operation: str, /, clock: Clock | None = None, **arguments: Any) -> Any:

@@ -205,7 +205,7 @@ class FakeKv:
 
     def __init__(self) -> None:
         self.buckets: dict[str, FakeBucket] = {}
-        self.gone: list[str] = []
+        self.force_removed: list[str] = []
 
     def existing_bucket(self, name: str) -> FakeBucket:
         if not name:
@@ -227,7 +227,7 @@ class FakeKv:
         return state.ring()
 
     async def force_remove(self, node: str, *, timeout: float) -> int:
-        self.gone.append(node)
+        self.force_removed.append(node)
         return 1
 
     def statistics(self) -> KvStatistics:
@@ -347,18 +347,18 @@ class FakeNode:
         self.logs = FakeLogs()
         self.calls: list[tuple[str, bool, tuple[Any, ...], float, InstanceSelector | None]] = []
         self.published: list[tuple[str, Any]] = []
-        self.access = Authorizer("", lambda refused: None)
+        self.access = Authorizer("", lambda denial: None)
         self.server = ControlConnections(cast(Any, self), SystemClock(), self.access)
-        self.life: list[str] = []
+        self.lifecycle: list[str] = []
         self.state: dict[str, object] = {}
         """Overrides for the fields of `statistics()`."""
 
     async def leave(self) -> None:
         await trio.sleep(0.1)
-        self.life.append("left")
+        self.lifecycle.append("left")
 
     def _confirm_left(self) -> None:
-        self.life.append("confirmed")
+        self.lifecycle.append("confirmed")
 
     def _call_json(
         self,
@@ -372,7 +372,7 @@ class FakeNode:
         """Echo the arguments. `orders.refuse`, `orders.pay` and `orders.reserve` fail."""
         self.calls.append((endpoint, idempotent, arguments, timeout, only))
 
-        async def answer() -> bytes:
+        async def respond() -> bytes:
             if endpoint == "orders.refuse":
                 raise RemoteError("orders.refuse: the handler raised KeyError: 1")
             if endpoint == "orders.pay":
@@ -381,7 +381,7 @@ class FakeNode:
                 raise type("SoldOut", (ConflictError,), {"__module__": "shop"})("sold out")
             return msgspec.json.encode(arguments)
 
-        return answer()
+        return respond()
 
     async def publish(self, topic: str, message: Any) -> int:
         self.published.append((topic, message))
@@ -470,7 +470,7 @@ async def serving(
         address_of=lambda node: None,
         on_frame=lambda channel, node, boot, body: None,
         on_calls=lambda node, boot, bodies: None,
-        on_diagnostic=lambda note: None,
+        on_diagnostic=lambda diagnostic: None,
         on_error=lambda source, error: errors.append(error),
         on_control=node.server.serve,
         admit=lambda hello, key: "",

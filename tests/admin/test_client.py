@@ -62,9 +62,9 @@ async def against(
 class ForeignServer:
     """A server for another protocol, which reads one chunk and responds with fixed bytes."""
 
-    def __init__(self, answer: bytes) -> None:
+    def __init__(self, response: bytes) -> None:
         self._socket = socket.create_server(("127.0.0.1", 0))
-        self._answer = answer
+        self._response = response
         self.address = f"127.0.0.1:{self._socket.getsockname()[1]}"
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
@@ -73,7 +73,7 @@ class ForeignServer:
         connection, _ = self._socket.accept()
         with connection:
             connection.recv(1000)
-            connection.sendall(self._answer)
+            connection.sendall(self._response)
             while connection.recv(1000):
                 pass
 
@@ -185,10 +185,10 @@ def test_an_invalid_address_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verb", "error"), [("members", UnavailableError), ("config.set", UncertainError)]
+    ("operation", "error"), [("members", UnavailableError), ("config.set", UncertainError)]
 )
 def test_a_missing_response_is_uncertain_only_for_writes(
-    monkeypatch: pytest.MonkeyPatch, verb: str, error: type[Exception]
+    monkeypatch: pytest.MonkeyPatch, operation: str, error: type[Exception]
 ) -> None:
     monkeypatch.setattr(client_module, "TIMEOUT_GRACE", 0.01)
     server = ForeignServer(b"")
@@ -197,13 +197,13 @@ def test_a_missing_response_is_uncertain_only_for_writes(
         ControlClient(server.address, cluster="local", timeout=0.02) as client,
         pytest.raises(error, match=r"did not respond within 0\.02 s") as raised,
     ):
-        client.call(verb)
+        client.call(operation)
     assert raised.value.__cause__ is not raised.value
     server.close()
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         wire.HTTP_RESPONSE,
         b"\x00" * 100,
@@ -211,8 +211,8 @@ def test_a_missing_response_is_uncertain_only_for_writes(
         wire.pack_frame(Channel.CONTROL, encode(ResponseFrame(1, None, 0, b"\x02")))[:-1] + b"\xff",
     ],
 )
-def test_foreign_bytes_are_a_protocol_error(answer: bytes) -> None:
-    server = ForeignServer(answer)
+def test_foreign_bytes_are_a_protocol_error(response: bytes) -> None:
+    server = ForeignServer(response)
 
     with (
         ControlClient(server.address, cluster="local", timeout=5.0) as client,

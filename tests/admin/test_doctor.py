@@ -49,17 +49,17 @@ HEALTHY = ClusterSnapshot(
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
 )
 
-Damage = Callable[[ClusterSnapshot], ClusterSnapshot]
+Problem = Callable[[ClusterSnapshot], ClusterSnapshot]
 
 
-def changed(name: str, **changes: Any) -> Damage:
+def changed(name: str, **changes: Any) -> Problem:
     """Return a function that modifies one node."""
     return lambda seen: replace(
         seen, nodes=tuple(replace(n, **changes) if n.name == name else n for n in seen.nodes)
     )
 
 
-def used(name: str, **changes: Any) -> Damage:
+def used(name: str, **changes: Any) -> Problem:
     """Return a function that modifies one node's resource usage."""
 
     def change(seen: ClusterSnapshot) -> ClusterSnapshot:
@@ -69,15 +69,15 @@ def used(name: str, **changes: Any) -> Damage:
     return change
 
 
-def group(**changes: Any) -> Damage:
+def group(**changes: Any) -> Problem:
     return lambda seen: replace(seen, groups=(replace(seen.groups[0], **changes),))
 
 
-def own(**changes: Any) -> Damage:
+def own(**changes: Any) -> Problem:
     return lambda seen: replace(seen, own=replace(seen.own, **changes))
 
 
-DAMAGES: dict[str, Damage] = {
+DAMAGES: dict[str, Problem] = {
     "critical: one more failure among the voters a, b, c": own(voters_may_fail=0),
     "critical: d is dead and still owns": changed("d", state="dead", usage=None),
     "critical: 7 of 1024 slots": lambda seen: replace(seen, under_replicated=7),
@@ -120,7 +120,7 @@ def test_each_problem_is_found_and_critical_ones_come_first(damages: set[str]) -
     assert all(any(line.startswith(damage) for line in found) for damage in damages)
 
 
-def only_finding(*changes: Damage) -> DoctorFinding:
+def only_finding(*changes: Problem) -> DoctorFinding:
     seen = HEALTHY
     for change in changes:
         seen = change(seen)
@@ -157,7 +157,7 @@ def test_the_placement_of_voters_is_checked() -> None:
         in_one_region = changed(name, advert=replace(zone, zone=f"eu/{name}"))(in_one_region)
     lost = only_finding(own(leader="", reason="b and c do not answer"))
     observer = RingAdvert(participate=True, durable=True, has_log=False)
-    no_copy = only_finding(
+    no_replica = only_finding(
         own(leader="", reason="no answer"), *(changed(n, advert=observer) for n in "abcd")
     )
 
@@ -175,7 +175,7 @@ def test_the_placement_of_voters_is_checked() -> None:
     assert not diagnose(in_one_region)
     assert lost.problem.endswith("b and c do not answer")
     assert "microos-node recover" in lost.advice
-    assert "microos backup --stale" in no_copy.advice
+    assert "microos backup --stale" in no_replica.advice
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos.ring.ring import SLOTS
 from microos.router._selection import InstanceSelector
-from tests.admin.messages import Answer, End, Failure, Item, Request
+from tests.admin.messages import End, Failure, Item, Request, Response
 from tests.admin.test_server import NodeSetup
 
 BIG = 1 << 100
@@ -28,11 +28,11 @@ async def test_a_call_is_routed_with_the_arguments_and_timeout_of_the_request(
 ) -> None:
     async with setup.clients() as [client]:
         arguments = ["o-1", {"count": 2}, None]
-        answer = await client.ask("call", endpoint="orders.place", arguments=arguments)
+        response = await client.ask("call", endpoint="orders.place", arguments=arguments)
         assert await client.receive() == End(1)
         again = await client.ask("call", endpoint="orders.place", idempotent=True, on="a")
 
-        assert (answer, again) == (Item(1, arguments), Item(1, []))
+        assert (response, again) == (Item(1, arguments), Item(1, []))
         assert setup.node.calls == [
             ("orders.place", False, tuple(arguments), 2.0, None),
             ("orders.place", True, (), 2.0, InstanceSelector("a")),
@@ -41,10 +41,10 @@ async def test_a_call_is_routed_with_the_arguments_and_timeout_of_the_request(
 
 async def test_messages_are_converted_for_json(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
-        answer = await client.ask("subscribe", patterns=["order.*"])
+        response = await client.ask("subscribe", patterns=["order.*"])
 
         message = {"1": "eA==", "when": "2026-01-01T00:00:00Z"}
-        assert answer == Item(1, {"topic": "order.*", "message": message})
+        assert response == Item(1, {"topic": "order.*", "message": message})
 
 
 async def test_item_that_is_too_long_fails_its_stream(
@@ -52,9 +52,9 @@ async def test_item_that_is_too_long_fails_its_stream(
 ) -> None:
     monkeypatch.setattr(limits, "CONTROL_BODY_MAX", 30)
     async with setup.clients() as [client]:
-        answer = await client.ask("subscribe", patterns=["order.*"])
+        response = await client.ask("subscribe", patterns=["order.*"])
 
-        assert (answer.error, answer.id) == ("LimitError", 1)
+        assert (response.error, response.id) == ("LimitError", 1)
 
 
 async def test_an_exception_of_a_handler_is_a_failure_of_the_call(
@@ -98,10 +98,10 @@ async def test_a_condition_may_be_a_version_of_128_bits(
         first = await client.ask("kv.put", **key, value=1, if_version="0")
         second = await client.ask("kv.put", **key, value=2, if_version="0")
         third = await client.ask("kv.put", **key, value=3, if_version=first.result["version"])
-        gone = await client.ask("kv.delete", **key, if_version=third.result["version"])
+        deleted = await client.ask("kv.delete", **key, if_version=third.result["version"])
 
         assert second.error == "ConflictError"
-        assert (third.result["version"], gone.result["version"]) == (str(BIG + 2), str(BIG + 3))
+        assert (third.result["version"], deleted.result["version"]) == (str(BIG + 2), str(BIG + 3))
         assert setup.node.kv.buckets["carts"].items == {}
 
 
@@ -142,10 +142,10 @@ async def test_the_ring_is_described_with_node_names(
 
 async def test_a_dead_node_is_force_removed(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
-        answer = await client.ask("ring.force_remove", member="b")
+        response = await client.ask("ring.force_remove", member="b")
 
-        assert answer == Answer(1, {"node": "b", "owners": 1})
-        assert setup.node.kv.gone == ["b"]
+        assert response == Response(1, {"node": "b", "owners": 1})
+        assert setup.node.kv.force_removed == ["b"]
 
 
 async def test_the_status_includes_calls_and_store(
@@ -160,23 +160,27 @@ async def test_the_status_includes_calls_and_store(
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "name"),
+    ("operation", "arguments", "name"),
     [
         ("call", {"endpoint": "orders.place"}, "arguments"),
         ("kv.put", {"bucket": "b", "key": "k"}, "value"),
     ],
 )
 async def test_deeply_nested_values_do_not_crash_the_node(
-    autojump_clock: MockClock, setup: NodeSetup, verb: str, arguments: dict[str, Any], name: str
+    autojump_clock: MockClock,
+    setup: NodeSetup,
+    operation: str,
+    arguments: dict[str, Any],
+    name: str,
 ) -> None:
     replies = set()
     for depth in range(sys.getrecursionlimit() - 250, sys.getrecursionlimit()):
         nested = msgspec.Raw(b"\x91" * depth + b"\x90")
         async with setup.clients(2) as [hostile, client]:
-            replies.add(type(await hostile.ask(verb, **arguments, **{name: nested})))
-            assert isinstance(await client.ask("status"), Answer)
+            replies.add(type(await hostile.ask(operation, **arguments, **{name: nested})))
+            assert isinstance(await client.ask("status"), Response)
 
-    assert replies == {Item if verb == "call" else Answer, Failure}
+    assert replies == {Item if operation == "call" else Response, Failure}
 
 
 async def test_a_missing_argument_is_reported(autojump_clock: MockClock, setup: NodeSetup) -> None:
@@ -195,8 +199,8 @@ async def test_replaced_members_are_listed_only_on_request(
     monkeypatch.setattr(setup.node, "members", lambda: (alive, renamed))
 
     async with setup.clients() as [client]:
-        shown = await client.ask("members")
+        displayed = await client.ask("members")
         everyone = await client.ask("members", all=True)
 
-    assert [member["state"] for member in shown.result] == ["alive"]
+    assert [member["state"] for member in displayed.result] == ["alive"]
     assert [member["state"] for member in everyone.result] == ["alive", "dead"]

@@ -39,7 +39,7 @@ def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
     async def learn(timeout: float) -> None:
         raise NoQuorumError("there is no quorum")
 
-    access = Authorizer("shop", lambda refused: None)
+    access = Authorizer("shop", lambda rejected: None)
     access.replace([], "enforce")
     access.is_known, access.learn = False, learn
 
@@ -55,7 +55,7 @@ def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> Non
     async def verify(token: str) -> Identity:
         return Identity("ann", frozenset(["config:write"]))
 
-    access = Authorizer("shop", lambda refused: None)
+    access = Authorizer("shop", lambda rejected: None)
     access.replace([], "enforce")
     access.verify = verify
 

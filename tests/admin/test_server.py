@@ -25,7 +25,16 @@ from microos.config._config import ConfigItem
 from microos.errors import ShutdownError
 from microos.rpc import messages as rpc
 from microos.testing._sim.memory_network import MemoryNetwork
-from tests.admin.messages import Answer, Beat, Cancel, End, Failure, Item, Request, decoded
+from tests.admin.messages import (
+    Cancel,
+    End,
+    Failure,
+    Item,
+    Request,
+    Response,
+    StreamHeartbeat,
+    decoded,
+)
 from tests.admin.nodes import FakeNode, serving
 from tests.net.rules import PlainRules
 
@@ -54,11 +63,11 @@ class RawClient:
                     for _, frame in self._reader.feed(data):
                         self._received += map(decoded, self._assembler.feed(frame))
                 message = self._received.pop(0)
-                if beats or not isinstance(message, Beat):
+                if beats or not isinstance(message, StreamHeartbeat):
                     return message
 
-    async def ask(self, verb: str, **arguments: Any) -> Any:
-        await self.send(Request(1, verb, 2.0, arguments))
+    async def ask(self, operation: str, **arguments: Any) -> Any:
+        await self.send(Request(1, operation, 2.0, arguments))
         return await self.receive()
 
 
@@ -88,10 +97,10 @@ def setup() -> NodeSetup:
 
 async def test_a_request_gets_one_response(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
-        assert await client.ask("config.set", path="a", value={"b": [1]}) == Answer(
+        assert await client.ask("config.set", path="a", value={"b": [1]}) == Response(
             1, {"path": "a", "version": 1}
         )
-        assert await client.ask("config.get", path="a") == Answer(
+        assert await client.ask("config.get", path="a") == Response(
             1, {"path": "a", "value": {"b": [1]}, "version": 1, "revision": 7, "is_stale": False}
         )
 
@@ -165,7 +174,7 @@ async def test_a_node_finishes_leaving_even_if_the_client_disconnects(
         await trio.sleep(0.1)
 
     # The process exits after the confirmation, so the response must be sent first.
-    assert setup.node.life == ["left", "confirmed"]
+    assert setup.node.lifecycle == ["left", "confirmed"]
 
 
 async def test_an_incomplete_leave_fails_and_still_exits_the_process(
@@ -181,7 +190,7 @@ async def test_an_incomplete_leave_fails_and_still_exits_the_process(
         await trio.sleep(0.1)
 
     assert failure == Failure(1, "ShutdownError", "stalled", "stopped without handing over 3 keys")
-    assert setup.node.life == ["confirmed"]
+    assert setup.node.lifecycle == ["confirmed"]
 
 
 @pytest.mark.parametrize("reason", ["", "29 of its 1024 slots are not in sync yet"])
@@ -196,28 +205,28 @@ async def test_the_status_agrees_with_the_readiness_probe(
 
 
 @pytest.mark.parametrize(
-    ("state", "why"),
+    ("state", "reason"),
     [
         ({"name": "a", "voters": ("a", "b", "c")}, "too many of the 3 voters are down"),
         ({"members_alive": 2}, "5 slots are under-replicated"),
     ],
 )
 async def test_a_node_that_the_cluster_needs_refuses_to_leave(
-    autojump_clock: MockClock, setup: NodeSetup, state: dict[str, object], why: str
+    autojump_clock: MockClock, setup: NodeSetup, state: dict[str, object], reason: str
 ) -> None:
     setup.node.state = state
     async with setup.clients() as [client]:
         await client.send(Request(1, "leave", 2.0, {}))
-        answer = await client.receive()
+        response = await client.receive()
 
-    assert isinstance(answer, Failure)
-    assert (answer.error, answer.reason) == ("RejectedError", "needed")
-    assert why in answer.message
-    assert setup.node.life == []
+    assert isinstance(response, Failure)
+    assert (response.error, response.reason) == ("RejectedError", "needed")
+    assert reason in response.message
+    assert setup.node.lifecycle == []
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "error", "words"),
+    ("operation", "arguments", "error", "words"),
     [
         ("config.set", {"path": "a", "value": 1, "if_version": 5}, "ConflictError", "found 0"),
         ("config.get", {"path": 3}, "RejectedError", "Expected `str`, got `int` - at `$.path`"),
@@ -231,13 +240,13 @@ async def test_a_node_that_the_cluster_needs_refuses_to_leave(
 async def test_a_failure_contains_the_class_and_message_of_the_error(
     autojump_clock: MockClock,
     setup: NodeSetup,
-    verb: str,
+    operation: str,
     arguments: dict[str, Any],
     error: str,
     words: str,
 ) -> None:
     async with setup.clients() as [client]:
-        failure = await client.ask(verb, **arguments)
+        failure = await client.ask(operation, **arguments)
 
         assert isinstance(failure, Failure)
         assert (failure.id, failure.error) == (1, error)
@@ -319,7 +328,7 @@ async def test_a_stream_sends_a_heartbeat_well_before_the_client_gives_up(
         await client.ask("config.watch", path="a")
         started = trio.current_time()
 
-        assert await client.receive(beats=True) == Beat()
+        assert await client.receive(beats=True) == StreamHeartbeat()
         assert trio.current_time() - started < HEARTBEAT_TIMEOUT / 3
 
 
@@ -346,12 +355,12 @@ async def test_connections_are_limited_and_rejections_counted(
     autojump_clock: MockClock, setup: NodeSetup
 ) -> None:
     async with setup.clients(limits.CONTROL_CLIENTS + 1) as clients:
-        answers = [await client.ask("status") for client in clients]
+        responses = [await client.ask("status") for client in clients]
         (queue,) = setup.node.server.queues()
 
-        (refused,) = [answer for answer in answers if isinstance(answer, Failure)]
+        (rejected,) = [response for response in responses if isinstance(response, Failure)]
 
-        assert (refused.id, refused.error) == (CONNECTION_ID, "OverloadedError")
+        assert (rejected.id, rejected.error) == (CONNECTION_ID, "OverloadedError")
         assert (queue.size, queue.bound, queue.drops) == (len(clients) - 1, queue.bound, 1)
 
 
@@ -438,6 +447,6 @@ def test_foreign_bytes_close_only_their_own_connection(data: bytes) -> None:
                 while (reply := await sender.receive()) is not None:
                     assert isinstance(reply, Failure)
 
-            assert isinstance(await client.ask("status"), Answer)
+            assert isinstance(await client.ask("status"), Response)
 
     trio.run(main, clock=MockClock(autojump_threshold=0.0))

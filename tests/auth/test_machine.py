@@ -72,11 +72,11 @@ class Log:
         outcome = self.machine.apply(SessionId(1), body, stamp)
         self.machine.check()
         if self.index % 5 == 0:
-            frozen = self.machine.snapshot()
+            snapshot = self.machine.snapshot()
             self.machine = AuthMachine()
-            self.machine.restore(frozen)
+            self.machine.restore(snapshot)
             self.machine.check()
-            assert self.machine.snapshot() == frozen
+            assert self.machine.snapshot() == snapshot
         return AuthMachine.decode_result(outcome.result)
 
     def authorize(
@@ -127,8 +127,8 @@ class Model:
 
     def create(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
-        answer = self.log.do(CreateAccount(ABOUT, StoredAccount(name)))
-        assert isinstance(answer, CommandRejected) == (name in self.disabled)
+        response = self.log.do(CreateAccount(ABOUT, StoredAccount(name)))
+        assert isinstance(response, CommandRejected) == (name in self.disabled)
         if name not in self.disabled:
             self.disabled[name] = False
             self.end_all(name)  # Invalidate codes issued to this client before it existed.
@@ -140,21 +140,21 @@ class Model:
         account = StoredAccount(
             name, version=present.version - (two % 4 == 3), is_disabled=disabled
         )
-        answer = (
+        response = (
             self.log.do(UpdateAccount(ABOUT, account, disabled)) if account.version >= 0 else None
         )
         if name in self.disabled and account.version == present.version:
-            assert answer == AuthCommandApplied(present.version + 1)
+            assert response == AuthCommandApplied(present.version + 1)
             self.disabled[name] = disabled
             if disabled:
                 self.end_all(name)
         else:
-            assert answer is None or isinstance(answer, CommandRejected)
+            assert response is None or isinstance(response, CommandRejected)
 
     def delete(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
-        answer = self.log.do(DeleteAccount(ABOUT, name))
-        assert isinstance(answer, AuthCommandApplied) == (name in self.disabled)
+        response = self.log.do(DeleteAccount(ABOUT, name))
+        assert isinstance(response, AuthCommandApplied) == (name in self.disabled)
         self.disabled.pop(name, None)
         self.end_all(name)
 
@@ -173,9 +173,9 @@ class Model:
     def authorize(self, one: int, two: int) -> None:
         """Issue a code, sometimes from a node that has missed the user's latest change."""
         client, user = NAMES[one % 3], NAMES[two % 3]
-        answer = self.log.authorize(len(self.codes), client, user, age=two == 0)
-        assert isinstance(answer, AuthCommandApplied) == (user in self.disabled and two != 0)
-        if isinstance(answer, AuthCommandApplied):
+        response = self.log.authorize(len(self.codes), client, user, age=two == 0)
+        assert isinstance(response, AuthCommandApplied) == (user in self.disabled and two != 0)
+        if isinstance(response, AuthCommandApplied):
             self.codes.append((client, user, self.log.now + CODE_TTL))
 
     def exchange(self, one: int, two: int) -> None:
@@ -186,7 +186,7 @@ class Model:
         sender = client if two % 4 else "other"
         id, token = f"login-{len(self.tokens)}", len(self.tokens)
         self.tokens.append((id, client))
-        answer = self.log.do(
+        response = self.log.do(
             ExchangeCode(ABOUT, secret(code), sender, "https://x", "challenge", id, secret(token))
         )
         is_valid = False
@@ -197,7 +197,7 @@ class Model:
             else:
                 self.used[code] = id
                 is_valid = self.is_active(client, user)
-        assert isinstance(answer, LoginGranted) == is_valid
+        assert isinstance(response, LoginGranted) == is_valid
         if is_valid:
             self.logins[id] = Login(client, user, token, self.log.now + LOGIN_TTL)
 
@@ -208,16 +208,16 @@ class Model:
         id, client = self.tokens[used]
         sender, next = client if two % 4 else "other", len(self.tokens)
         self.tokens.append((id, client))
-        answer = self.log.do(RefreshLogin(ABOUT, sender, id, secret(used), secret(next)))
+        response = self.log.do(RefreshLogin(ABOUT, sender, id, secret(used), secret(next)))
         login = self.logins.get(id)
         if login is None or sender != client:
-            assert isinstance(answer, CommandRejected)
+            assert isinstance(response, CommandRejected)
         elif login.token != used and not self.is_repetition(login, used):
-            assert isinstance(answer, CommandRejected)
+            assert isinstance(response, CommandRejected)
             assert [*self.log.machine.login_audit][-1].action == "end login"
             del self.logins[id]
         elif self.is_active(login.client, login.user):
-            assert isinstance(answer, LoginGranted)
+            assert isinstance(response, LoginGranted)
             if used == login.token:
                 assert used not in self.spent
                 self.spent.add(used)

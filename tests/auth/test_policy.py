@@ -86,12 +86,12 @@ CASES: list[tuple[str, tuple[Rule, ...], str, Identity | None, str]] = [
 def test_rules_decide_as_listed(
     rules: tuple[Rule, ...], resource: str, identity: Identity | None, reason: str
 ) -> None:
-    assert refusal("enforce", rules, resource, identity) == reason
-    assert refusal("permissive", rules, resource, identity) == OK
-    assert refusal("off", rules, resource, identity) == OK
+    assert denial("enforce", rules, resource, identity) == reason
+    assert denial("permissive", rules, resource, identity) == OK
+    assert denial("off", rules, resource, identity) == OK
 
 
-def refusal(
+def denial(
     mode: Mode,
     rules: tuple[Rule, ...],
     resource: str,
@@ -101,18 +101,18 @@ def refusal(
     public: bool = False,
 ) -> str:
     """Return the reason that a call to the `shop` service is denied, or "" if it is allowed."""
-    refused: list[AccessDenied] = []
-    access = Authorizer("", refused.append)
+    denied: list[AccessDenied] = []
+    access = Authorizer("", denied.append)
     access.replace(rules, mode)
     try:
         access.check(resource, "shop", identity, scope=scope, public=public)
     except UnauthorizedError as error:
-        assert [each.enforced for each in refused] == [True]
+        assert [each.enforced for each in denied] == [True]
         return error.reason
     scopes = None if identity is None else identity.scopes
     decision = access.policy.decide(resource, "shop", scopes, scope=scope, public=public)
     # Permissive mode only reports denials.
-    assert bool(refused) == (mode == "permissive" and not decision.allowed)
+    assert bool(denied) == (mode == "permissive" and not decision.allowed)
     return OK
 
 
@@ -120,14 +120,14 @@ def refusal(
 def test_a_declared_scope_is_needed_in_every_mode_and_rules_only_restrict_it(mode: Mode) -> None:
     allowed, denied = (allow("orders.*"),), (deny("orders.*"),)
 
-    assert refusal(mode, allowed, "orders.create", ANN, scope="write") == OK
-    assert refusal(mode, NO_RULE, "orders.create", ANN, scope="write") == OK
-    assert refusal(mode, allowed, "orders.create", BOB, scope="write") == FORBIDDEN
-    assert refusal(mode, allowed, "orders.create", None, scope="write") == UNKNOWN
-    assert refusal(mode, NO_RULE, "orders.status", None, public=True) == OK
+    assert denial(mode, allowed, "orders.create", ANN, scope="write") == OK
+    assert denial(mode, NO_RULE, "orders.create", ANN, scope="write") == OK
+    assert denial(mode, allowed, "orders.create", BOB, scope="write") == FORBIDDEN
+    assert denial(mode, allowed, "orders.create", None, scope="write") == UNKNOWN
+    assert denial(mode, NO_RULE, "orders.status", None, public=True) == OK
     expected = FORBIDDEN if mode == "enforce" else OK
-    assert refusal(mode, denied, "orders.create", ANN, scope="write") == expected
-    assert refusal(mode, denied, "orders.status", ANN, public=True) == expected
+    assert denial(mode, denied, "orders.create", ANN, scope="write") == expected
+    assert denial(mode, denied, "orders.status", ANN, public=True) == expected
 
 
 def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
@@ -136,9 +136,9 @@ def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
     admin = Identity("root", frozenset({ADMIN}))
 
     access.check_command("policy.remove", admin, ADMIN)
-    for identity, verb in ((admin, "kv.get"), (ANN, "policy.remove")):
+    for identity, operation in ((admin, "kv.get"), (ANN, "policy.remove")):
         with pytest.raises(UnauthorizedError):
-            access.check_command(verb, identity, ADMIN)
+            access.check_command(operation, identity, ADMIN)
 
 
 def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:

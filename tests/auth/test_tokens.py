@@ -117,10 +117,10 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
 
 @pytest.mark.parametrize("name", INVALID)
 def test_forged_and_foreign_tokens_are_rejected(name: str) -> None:
-    issuer, (why, make) = Issuer(), INVALID[name]
+    issuer, (reason, make) = Issuer(), INVALID[name]
 
     for _ in range(2):
-        with pytest.raises(UnauthorizedError, match=why) as caught:
+        with pytest.raises(UnauthorizedError, match=reason) as caught:
             issuer.tokens.verify(make(issuer))
         assert caught.value.reason == "unauthenticated"
 

@@ -98,9 +98,9 @@ class CompareWithList(RuleBasedStateMachine):
 
     @rule(now=st.floats(0.0, 300.0))
     def due(self, now: float) -> None:
-        wanted = sorted(entry for entry in self.model if entry[0] * 0.25 <= now)
+        expected = sorted(entry for entry in self.model if entry[0] * 0.25 <= now)
 
-        assert self.deadlines.due(now) == [key for _, key, _ in wanted]
+        assert self.deadlines.due(now) == [key for _, key, _ in expected]
 
         self.model = [entry for entry in self.model if entry[0] * 0.25 > now]
 

@@ -47,5 +47,5 @@ def microos(*arguments: str, input: str = "", lines: int | None = None, **variab
         patch.setattr(sys, "stdout", output)
         patch.setattr(sys, "stderr", errors)
         code = run(arguments)
-    texts = (stream.buffer.getvalue().decode() for stream in (output, errors))
-    return subprocess.CompletedProcess(arguments, code, *texts)
+    strings = (stream.buffer.getvalue().decode() for stream in (output, errors))
+    return subprocess.CompletedProcess(arguments, code, *strings)

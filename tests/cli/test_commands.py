@@ -92,7 +92,7 @@ async def test_every_command_prints_json() -> None:
     assert printed[5] == {"path": "name", "value": "other", "version": 2, **known}
     assert printed[7] == printed[4]
     members, status, services, instances, changes = printed[8:13]
-    called, put, _, got, gone = printed[13:18]
+    called, put, _, got, removed = printed[13:18]
     assert [(m["name"], m["state"], m["address"]) for m in members] == [
         ("a", "alive", "127.0.0.1:7946"),
         ("b", "dead", "127.0.0.1:7946"),
@@ -110,16 +110,16 @@ async def test_every_command_prints_json() -> None:
     assert called == ["o-1", 2]
     assert node.calls == [("orders.place", True, ("o-1", 2), 5.0, None)]
     version = str((1 << 100) + 1)
-    assert put == gone | {"version": version}
+    assert put == removed | {"version": version}
     assert got == {"bucket": "carts", "key": "ann", "value": [1], "version": version, "expires": 9}
     nothing = json.loads(absent.stdout)
     assert (absent.returncode, nothing["value"], nothing["version"]) == (1, None, "0")
     assert node.kv.buckets["carts"].items["bob"].value == "7"
     ring, word, left = printed[18:]
     assert left == {"node": "a"}
-    assert node.life == ["left", "confirmed"]
+    assert node.lifecycle == ["left", "confirmed"]
     assert (ring["epoch"], len(ring["slots"])) == (3, 1024)
-    assert (word, node.kv.gone) == ({"node": "b", "owners": 1}, ["b"])
+    assert (word, node.kv.force_removed) == ({"node": "b", "owners": 1}, ["b"])
 
 
 async def test_without_json_tables_and_plain_values_are_printed() -> None:
@@ -135,7 +135,7 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
         node.discovery.is_stale = True
         stale = (await ask("services", "orders")).stderr.decode()
         called = (await ask("call", "orders.place", '"{"', "null", "--", "-1")).stdout
-        texts = (await ask("call", "orders.place", "{", "7", "--text")).stdout
+        strings = (await ask("call", "orders.place", "{", "7", "--text")).stdout
         absent = await ask("kv", "get", "carts", "ann")
         written = (await ask("kv", "put", "carts", "ann", "[1]")).stdout
         kept = (await ask("kv", "get", "carts", "ann")).stdout
@@ -143,7 +143,7 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
         selected = ("--on", "a", "--version", "1.2", "--label", "tier=gold")
         await ask("call", "orders.place", *selected)
         ring = (await ask("ring", "show", "--slots")).stdout.decode().split()
-        gone = (await ask("ring", "force-remove", "b", "--yes")).stdout
+        removed = (await ask("ring", "force-remove", "b", "--yes")).stdout
 
     assert members.split()[:6] == ["NAME", "ADDRESS", "STATE", "READY", "SECONDS", "LAST_SEEN"]
     assert "zone=[x]" in members
@@ -158,21 +158,23 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
     assert called == b'["{",null,-1]\n'
     assert (published, node.published) == (b"2 subscribers\n", [("order.placed", 5)])
     assert node.calls[-1][-1] == InstanceSelector("a", "1.2", {"tier": "gold"})
-    assert texts == b'["{","7"]\n'
+    assert strings == b'["{","7"]\n'
     assert (absent.returncode, absent.stdout) == (1, b"")
     assert written == b"carts ann is at version 1267650600228229401496703205377\n"
     assert kept == b"[1]\n"
     assert ring[ring.index("SLOT") + 3 :][:3] == ["0", "a", "b"]
     assert "left" in ring
-    assert gone == b"b removed from the ring (replica owners removed: 1)\n"
+    assert removed == b"b removed from the ring (replica owners removed: 1)\n"
 
 
 async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
     async with serving(FakeNode(), SystemNetwork()) as address:
         ask = partial(microos, "health", MICROOS_NODE=str(address))
-        shown, one, data, wrong = [await ask(*a) for a in ((), ("orders",), ("--json",), ("shpo",))]
+        displayed, one, data, wrong = [
+            await ask(*a) for a in ((), ("orders",), ("--json",), ("shpo",))
+        ]
 
-    lines = [line.split() for line in shown.stdout.decode().splitlines()]
+    lines = [line.split() for line in displayed.stdout.decode().splitlines()]
     assert lines == [
         ["SERVICE", "HEALTH", "PASSING", "WARNING", "CRITICAL"],
         ["orders", "passing", "1", "0", "0"],
@@ -181,7 +183,7 @@ async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
         ["SERVICE", "CHECK", "NODE", "STATE", "NOTE"],
         ["stock", "database", "a", "critical", "no", "\\x1b[31m", "connection"],
     ]
-    assert (shown.returncode, shown.stderr) == (0, b"no response from b\n")
+    assert (displayed.returncode, displayed.stderr) == (0, b"no response from b\n")
     assert [line.split()[0] for line in one.stdout.splitlines()] == [b"SERVICE", b"orders"]
     found = json.loads(data.stdout)
     assert [check["state"] for check in found["checks"]] == ["passing", "critical"]
@@ -222,12 +224,12 @@ async def test_a_missing_optional_package_is_reported() -> None:
     )
 
 
-@pytest.mark.parametrize("verb", ["lock", "leader"])
-async def test_a_command_runs_while_the_lock_is_held(verb: str) -> None:
+@pytest.mark.parametrize("operation", ["lock", "leader"])
+async def test_a_command_runs_while_the_lock_is_held(operation: str) -> None:
     node = FakeNode()
     async with serving(node, SystemNetwork()) as address:
         ended = await microos(
-            *(verb, "x", "--json", "--node", str(address), "--", "sh", "-c"),
+            *(operation, "x", "--json", "--node", str(address), "--", "sh", "-c"),
             'echo "token $MICROOS_FENCING_TOKEN"; exit 7',
         )
         held = dict(node.sync.owned)
@@ -312,10 +314,10 @@ async def test_the_owners_of_locks_are_shown() -> None:
         node.sync.lock("x", ttl=1.0, wait=0.0),
         node.sync.lock("y", ttl=1.0, wait=0.0),
     ):
-        shown = await microos("locks", "x", "--node", str(address))
+        displayed = await microos("locks", "x", "--node", str(address))
         everything = await microos("locks", "--json", "--node", str(address))
 
-    assert shown.stdout.split()[6:9] == [b"default", b"x", b"a"]
+    assert displayed.stdout.split()[6:9] == [b"default", b"x", b"a"]
     assert [owner["name"] for owner in json.loads(everything.stdout)] == ["x", "y"]
 
 

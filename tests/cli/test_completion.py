@@ -14,9 +14,11 @@ from microos._cli.completion import Complete
 from microos.sync._lock import LEADERS
 
 
-def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, answer: Any) -> list[str]:
+def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, response: Any) -> list[str]:
     """Return the shell's suggestions, given this response from the node."""
-    node = SimpleNamespace(client=lambda: nullcontext(SimpleNamespace(call=lambda verb: answer)))
+    node = SimpleNamespace(
+        client=lambda: nullcontext(SimpleNamespace(call=lambda operation: response))
+    )
     monkeypatch.setattr(completion, "CommandTarget", lambda *_: node)
     return complete(click.Context(click.Command("get")), click.Argument(["name"]), "")
 

@@ -109,13 +109,13 @@ def test_every_command_is_listed_under_a_heading_with_its_whole_summary(
     assert "Other" not in dict(sections)
 
 
-@pytest.mark.parametrize("program", [daemon, recover])
+@pytest.mark.parametrize("command", [daemon, recover])
 def test_the_help_of_the_daemon_fits_80_columns(
-    program: Any, monkeypatch: pytest.MonkeyPatch
+    command: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
 
-    assert max(map(len, program.parser().format_help().splitlines())) <= 80
+    assert max(map(len, command.parser().format_help().splitlines())) <= 80
 
 
 # Durations.

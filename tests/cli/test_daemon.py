@@ -97,11 +97,11 @@ def test_checking_settings_does_not_import_trio() -> None:
 NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 
 
-def formatted(formatter: logging.Formatter, *notes: object) -> list[str]:
+def formatted(formatter: logging.Formatter, *diagnostics: object) -> list[str]:
     """Return the log lines for gossip diagnostic events."""
     identity.clear()
     converter = DiagnosticConverter()
-    events = [converter.record_of("gossip", note) for note in notes]
+    events = [converter.record_of("gossip", diagnostic) for diagnostic in diagnostics]
     records = [to_logging_record(event) for event in events if event is not None]
     for record in records:
         record.created, record.msecs, record.process = NOW.timestamp(), 678.0, 7

@@ -29,10 +29,10 @@ def test_an_application_and_the_command_line_use_the_same_records(tmp_path: Path
         address, cluster = nodes.seeds[0], nodes.cluster
 
         def microos(*arguments: str) -> subprocess.CompletedProcess[str]:
-            program = Path(sys.executable).with_name("microos")
+            command = Path(sys.executable).with_name("microos")
             options = ("--node", address, "--cluster", cluster)
             return subprocess.run(
-                [program, "db", *arguments, *options],
+                [command, "db", *arguments, *options],
                 capture_output=True,
                 text=True,
                 timeout=TIMEOUT,

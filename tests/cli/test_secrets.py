@@ -18,8 +18,8 @@ from tests.cli.test_commands import microos
 A, B = b"a" * 32, b"b" * 32
 
 
-def secret_file(folder: Path, text: str = format_key(A) + "\n", mode: int = 0o600) -> str:
-    path = folder / "secret"
+def secret_file(directory: Path, text: str = format_key(A) + "\n", mode: int = 0o600) -> str:
+    path = directory / "secret"
     path.write_text(text)
     path.chmod(mode)
     return str(path)
@@ -56,9 +56,9 @@ def test_a_node_reads_its_secret_from_a_file_and_does_not_print_it(
 ) -> None:
     main(["--secret-file", secret_file(tmp_path), "--print-settings"])
 
-    shown = capsys.readouterr().out
-    assert "# secret is set (redacted)" in shown
-    assert format_key(A) not in shown
+    displayed = capsys.readouterr().out
+    assert "# secret is set (redacted)" in displayed
+    assert format_key(A) not in displayed
 
 
 def test_an_invalid_secret_is_reported_without_showing_it(

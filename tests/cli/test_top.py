@@ -23,7 +23,7 @@ import pytest
 from microos._cli.top import format_tables
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes
 
-PROGRAM = str(Path(sys.executable).with_name("microos"))
+SCRIPT = str(Path(sys.executable).with_name("microos"))
 
 ENTER, LEAVE = "\x1b[?1049h", "\x1b[?1049l"
 """The escape sequences that switch to the alternate screen and back."""
@@ -65,7 +65,7 @@ class Terminal:
         self.before = termios.tcgetattr(self.end)
         self.output = ""
         self.process = subprocess.Popen(
-            [PROGRAM, "top", "--node", node.address, "--cluster", CLUSTER, "--timeout", "2"],
+            [SCRIPT, "top", "--node", node.address, "--cluster", CLUSTER, "--timeout", "2"],
             stdin=self.end,
             stdout=self.end,
             stderr=self.end,
@@ -127,7 +127,7 @@ def test_the_terminal_is_restored_on_every_exit(node: Process) -> None:
 @pytest.mark.slow
 def test_without_a_terminal_the_statistics_are_printed_once(node: Process) -> None:
     def run(*options: str) -> str:
-        command = [PROGRAM, "top", "--node", node.address, "--cluster", CLUSTER, *options]
+        command = [SCRIPT, "top", "--node", node.address, "--cluster", CLUSTER, *options]
         ended = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT)
         return ended.stdout
 

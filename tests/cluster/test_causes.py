@@ -35,9 +35,11 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 def logged(cluster: Cluster, number: int, since: float = 0.0) -> list[str]:
     """Return the reasons that a node has logged for not being ready."""
     return [
-        note.what.reason
-        for note in cluster.notes
-        if note.node == number and note.at >= since and isinstance(note.what, NodeNotReady)
+        diagnostic.what.reason
+        for diagnostic in cluster.notes
+        if diagnostic.node == number
+        and diagnostic.at >= since
+        and isinstance(diagnostic.what, NodeNotReady)
     ]
 
 
@@ -54,19 +56,19 @@ def test_the_missing_voters_are_reported_until_they_return(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         chance = cluster.sim.random("victims")
-        gone = chance.sample(range(3), 2)
-        (last,) = {0, 1, 2} - {*gone}
-        missing = [f"n{number} (10.0.0.{number + 1}:{PORT})" for number in gone]
-        for number in gone:
+        departed = chance.sample(range(3), 2)
+        (last,) = {0, 1, 2} - {*departed}
+        missing = [f"n{number} (10.0.0.{number + 1}:{PORT})" for number in departed]
+        for number in departed:
             cluster.crash(number, silent=chance.random() < 0.5)
             await cluster.sleep(chance.random())
-        begun = cluster.now
+        started_at = cluster.now
         await cluster.sleep(30.0)
 
         reason = cluster[last].statistics().reason
         assert "no majority: 2 of 3 voters are missing" in reason
         assert all(each in reason for each in missing)
-        assert logged(cluster, last, begun) == [reason]
+        assert logged(cluster, last, started_at) == [reason]
         with pytest.raises(NoQuorumError, match="2 of 3 voters are missing"):
             await cluster[last].config.set("orders", 1, timeout=1.0)
 
@@ -79,9 +81,9 @@ def test_the_missing_voters_are_reported_until_they_return(seed: int) -> None:
         assert set(cluster[last].statistics().voters) == {"n0", "n1", "n2"}
 
         has_disks = seed % 2 == 0
-        for number in gone:
+        for number in departed:
             cluster.restart(number, disk=has_disks)
-        await opened(cluster, *gone)
+        await opened(cluster, *departed)
         if has_disks:
             await cluster.ready()
             assert [node.statistics().reason for node in cluster.nodes] == [""] * 3
@@ -105,13 +107,13 @@ def test_nodes_that_all_have_new_addresses_name_the_old_seeds() -> None:
         for number, machine in enumerate(cluster.machines):
             cluster.start(number, bind=f"{machine.ip}:{PORT + 1}")
         await opened(cluster, 0, 1, 2)
-        begun = cluster.now
+        started_at = cluster.now
         await cluster.sleep(30.0)
         for number in range(3):
             reason = cluster[number].statistics().reason
             assert f"{', '.join(cluster.seeds)}: nothing is listening there" in reason
             assert "2 of 3 voters are missing" in reason
-            assert logged(cluster, number, begun)[-1] == reason
+            assert logged(cluster, number, started_at)[-1] == reason
 
     run_cluster(scenario, 3, seed=4)
 
@@ -124,17 +126,21 @@ def test_a_starting_node_does_not_log_old_changes_as_new() -> None:
         await opened(cluster, 3)
         await cluster.ready()
         await cluster.sleep(15.0)
-        begun = cluster.now
+        started_at = cluster.now
         cluster.start(1)  # This node has missed some changes.
         cluster.start(4)  # This one has missed all of them.
         await opened(cluster, 1, 4)
         await cluster.ready()
 
         for number in (1, 4):
-            notes = [note for note in cluster.notes if note.node == number and note.at >= begun]
-            kinds = [type(note.what) for note in notes]
-            early = notes[: kinds.index(NodeReady)]
-            records = [record_of(note.source, note.what) for note in early]
+            diagnostics = [
+                diagnostic
+                for diagnostic in cluster.notes
+                if diagnostic.node == number and diagnostic.at >= started_at
+            ]
+            kinds = [type(diagnostic.what) for diagnostic in diagnostics]
+            early = diagnostics[: kinds.index(NodeReady)]
+            records = [record_of(diagnostic.source, diagnostic.what) for diagnostic in early]
             assert {record.event for record in records if record is not None} <= {
                 "node.opened",
                 "node.cluster_established",
@@ -221,9 +227,9 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
         assert clusters[0] == old
         assert clusters[1] == clusters[2]
         named = [
-            (note.node, {note.what.ours, note.what.theirs})
-            for note in cluster.notes
-            if isinstance(note.what, OtherClusterRejected)
+            (diagnostic.node, {diagnostic.what.ours, diagnostic.what.theirs})
+            for diagnostic in cluster.notes
+            if isinstance(diagnostic.what, OtherClusterRejected)
         ]
         if not boots_last:
             assert clusters[1] == old

@@ -77,7 +77,7 @@ class Call:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.begun = self.ended = 0.0
+        self.started_at = self.ended = 0.0
         self.saw: State = ()
         self.outcome: object = None
         """None if the caller was cancelled."""
@@ -106,7 +106,7 @@ async def call(
         return (*state, one.number)
 
     await trio.sleep(chance.random())
-    one.begun = trio.current_time()
+    one.started_at = trio.current_time()
     timeout = chance.choice((0.005, 0.05, 5.0))
     with trio.move_on_after(0.02 * chance.random() if chance.random() < 0.1 else 60.0):
         try:
@@ -115,7 +115,7 @@ async def call(
         except (MicroosError, SeenError) as error:
             one.outcome = error
     one.ended = trio.current_time()
-    assert one.ended <= one.begun + timeout + 2 * GRACE
+    assert one.ended <= one.started_at + timeout + 2 * GRACE
 
 
 @pytest.mark.prop
@@ -159,7 +159,7 @@ async def test_each_acknowledged_update_is_applied_exactly_once(
                 "an update failed because of another caller's value"
             )
     for one in acknowledged:
-        later = [other for other in acknowledged if other.begun > one.ended]
+        later = [other for other in acknowledged if other.started_at > one.ended]
         assert all(position[one.number] < position[other.number] for other in later)
     assert len(acknowledged) > 50
     assert updates.queues()[0].size == 0
@@ -196,12 +196,12 @@ async def test_the_interval_batches_isolated_updates_without_delaying_back_to_ba
             node.start_soon(update, updates, 1, trio.current_time() + 0.01 * number)
     assert register.writes <= 11
 
-    begun = trio.current_time()
+    started_at = trio.current_time()
     async with trio.open_nursery() as node:
         updates = combiner(node, interval=0.1)
         for _ in range(8):
             node.start_soon(update, updates, 20)
-    assert trio.current_time() - begun < 1.0
+    assert trio.current_time() - started_at < 1.0
     assert register.state == tuple(range(260))
 
 
@@ -214,7 +214,7 @@ async def test_a_rejected_value_fails_only_its_own_caller(
         with pytest.raises(LimitError):
             await updates.update("k", register, lambda state: (*state, TOO_LARGE), 5.0)
 
-    begun = trio.current_time()
+    started_at = trio.current_time()
     async with trio.open_nursery() as node:
         updates = combiner(node)
         for number in range(10):
@@ -223,7 +223,7 @@ async def test_a_rejected_value_fails_only_its_own_caller(
                 node.start_soon(too_large, updates)
 
     assert sorted(register.state) == list(range(10))
-    assert trio.current_time() - begun < 1.0
+    assert trio.current_time() - started_at < 1.0
 
 
 async def test_slow_functions_let_other_tasks_run(
@@ -253,15 +253,15 @@ async def test_a_function_sees_the_context_of_its_caller_and_a_rejection_writes_
     def change(state: State) -> State:
         raise SeenError(caller.get())
 
-    async def refused(updates: UpdateCombiner[State], name: str) -> None:
+    async def rejected(updates: UpdateCombiner[State], name: str) -> None:
         caller.set(name)
         with pytest.raises(SeenError, match=name):
             await updates.update("k", register, change, 5.0)
 
     async with trio.open_nursery() as node:
         updates = combiner(node)
-        node.start_soon(refused, updates, "ann")
-        node.start_soon(refused, updates, "bob")
+        node.start_soon(rejected, updates, "ann")
+        node.start_soon(rejected, updates, "bob")
 
     assert (register.writes, register.state) == (0, ())
     assert register.released == register.reads
@@ -276,12 +276,12 @@ async def test_an_update_that_always_conflicts_fails_at_its_deadline(
         register.state = (*state, -1 - len(state))
         return (*state, 1)
 
-    begun = trio.current_time()
+    started_at = trio.current_time()
     async with trio.open_nursery() as node:
         with pytest.raises(UnavailableError, match="nothing was written within 3 s"):
             await combiner(node).update("k", register, change, 3.0)
 
-    assert trio.current_time() - begun < 3.1 + CONFLICT_BACKOFF.maximum
+    assert trio.current_time() - started_at < 3.1 + CONFLICT_BACKOFF.maximum
     assert 10 < register.writes < 60
     assert 1 not in register.state
 

@@ -107,11 +107,11 @@ def test_events_are_rejected_before_the_disk_runs_out_of_space_for_config_and_lo
         for machine in cluster.machines:
             machine.memory_disk.capacity = 96 * MIB
         topic = cluster[0].event.topic("photo.taken", bytes)
-        with pytest.raises(LimitError, match="disk is nearly full") as refused:
+        with pytest.raises(LimitError, match="disk is nearly full") as rejected:
             for _ in range(300):
                 await topic.publish_many([bytes(40_000)] * 10, timeout=20.0)
                 await cluster.sleep(0.2)
-        assert refused.value.reason == "quota"
+        assert rejected.value.reason == "quota"
 
         for count in range(20):
             await cluster[1].config.set(f"d{count % 10}", "x" * 40_000)
@@ -140,8 +140,8 @@ def test_voters_may_fail_does_not_count_a_voter_with_a_full_disk() -> None:
                 break
         else:
             pytest.fail("the voter still counts as one that may take over")
-        (note,) = [n for n in cluster.notes if isinstance(n.what, DiskFull)]
-        assert note.node == small
+        (diagnostic,) = [n for n in cluster.notes if isinstance(n.what, DiskFull)]
+        assert diagnostic.node == small
 
         memory_disk.full = False
         await cluster.wait_until(lambda: other.statistics().voters_may_fail == 1, 5.0, "one may")
@@ -156,18 +156,18 @@ def test_a_failed_snapshot_is_reported_and_retried() -> None:
         sound = memory_disk.before
         assert sound is not None
 
-        async def refuse(operation: str, name: str) -> None:
+        async def reject(operation: str, name: str) -> None:
             if operation == "write" and name.startswith("snap-"):
                 raise OSError(errno.ENOSPC, "no space left on device")
             await sound(operation, name)
 
-        memory_disk.before = refuse
+        memory_disk.before = reject
         for count in range(30):
             await cluster[0].config.set("counter", count)
         await cluster.sleep(20.0)
-        (note,) = [n for n in cluster.notes if isinstance(n.what, SnapshotFailed)]
-        assert note.node == 0
-        assert "disk is full" in str(note.what)
+        (diagnostic,) = [n for n in cluster.notes if isinstance(n.what, SnapshotFailed)]
+        assert diagnostic.node == 0
+        assert "disk is full" in str(diagnostic.what)
         assert cluster[0].statistics().counters["snapshots.failed"] > 2
         assert not [name for name in snapshots(cluster, 0) if name.endswith(TEMPORARY_SUFFIX)]
 
@@ -197,10 +197,10 @@ def test_a_group_on_slow_disks_keeps_its_leader_and_replaces_a_dead_one(
         for number in slow:
             cluster.disk(number, sync=sync)
         await cluster.sleep(5.0)
-        begun = cluster.now
-        while cluster.now < begun + 20.0:
+        started_at = cluster.now
+        while cluster.now < started_at + 20.0:
             await cluster[0].config.set("counter", 1, timeout=20.0)
-        assert elections(cluster, begun) <= 4
+        assert elections(cluster, started_at) <= 4
 
         leader = cluster.leader()
         cluster.crash(leader, silent=True)

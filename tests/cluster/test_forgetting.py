@@ -57,7 +57,7 @@ def dictionaries(root: object) -> Iterator[tuple[str, dict[Any, Any]]]:
 
 
 def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
-    gone: dict[object, None] = {}
+    departed: dict[object, None] = {}
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -66,7 +66,7 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
             cluster.start(2, ring=RingSettings(participate=False))
             await cluster.ready()
             victim = cluster[2]
-            gone.update({victim.id: None, victim._kernel.local.boot: None})
+            departed.update({victim.id: None, victim._kernel.local.boot: None})
             await cluster.wait_until(
                 lambda: len(cluster[0].discovery.instances("work")) == 3, 10.0, "it is known"
             )
@@ -85,7 +85,7 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
         await cluster.ready()
         for number in (0, 1):
             for way, found in dictionaries(cluster[number]):
-                kept = [key for key in found if key in gone]
-                assert not kept, f"node{way} keeps {len(kept)} of {len(gone) // 2}"
+                kept = [key for key in found if key in departed]
+                assert not kept, f"node{way} keeps {len(kept)} of {len(departed) // 2}"
 
     run_cluster(scenario, 3, seed=1, settings=SETTINGS, services=Work(0, 1, 2), first=2)

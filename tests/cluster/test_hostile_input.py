@@ -104,18 +104,18 @@ def test_a_member_cannot_close_the_session_of_another_member() -> None:
                 leader.transport._frame(Channel.RAFT, faulty.node_id, faulty.local.boot, proposal)
 
             # Nor can it keep the session alive or report it as closed.
-            answers: list[KeepAliveResponse] = []
+            responses: list[KeepAliveResponse] = []
             assert isinstance(faulty.log.group, MemberGroup)
-            faulty.log.group.sessions._handle_response = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
+            faulty.log.group.sessions._handle_response = lambda reply, _: responses.append(reply)  # type: ignore[assignment, method-assign]
             keep_alive = encode(KeepAliveRequest(1, sessions))
             leader.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, keep_alive)
             group.sessions._sent[7] = 0.0, leader.node_id
-            answer = encode(KeepAliveResponse(7, (), sessions))
-            owner.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, answer)
+            response = encode(KeepAliveResponse(7, (), sessions))
+            owner.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, response)
 
             await cluster.sleep(1.0)  # This would be cancelled if the session had been closed.
             assert {*sessions} <= {*group.machines.sessions()}
-            assert answers[0] == KeepAliveResponse(1, (), ())
+            assert responses[0] == KeepAliveResponse(1, (), ())
 
     run_cluster(scenario, nodes=3)
 
@@ -189,10 +189,10 @@ def test_a_follower_rejects_a_snapshot_that_it_cannot_restore(fault: str) -> Non
                 )
         await cluster.sleep(1.0)
         await follower.config.set("shop", 1)
-        refused = [
+        rejected = [
             n.what.node_id for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)
         ]
-        assert refused == ([] if fault == "configuration" else [leader.id])
+        assert rejected == ([] if fault == "configuration" else [leader.id])
 
     run_cluster(scenario, nodes=3)
 
@@ -264,7 +264,9 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
                 assert await publisher.publish("news", number) == 1
             await cluster.sleep(1.0)
             assert not publisher.event._messages._outboxes
-        assert not [note for note in cluster.notes if isinstance(note.what, InternalError)]
+        assert not [
+            diagnostic for diagnostic in cluster.notes if isinstance(diagnostic.what, InternalError)
+        ]
 
     run_cluster(scenario, nodes=2)
 
@@ -279,7 +281,7 @@ def test_a_node_survives_malformed_input_on_every_channel(seed: int) -> None:
         kernel = cluster[0]._kernel
         calls = kernel.calls
         endpoints = sorted({*calls._inline, *calls._handlers})
-        nonsense = MessageFuzzer(
+        fuzzer = MessageFuzzer(
             rng,
             lambda: [pack_position(1, 5)],
             {"node_id": lambda: stranger, "boot": lambda: kernel.local.boot},
@@ -288,11 +290,11 @@ def test_a_node_survives_malformed_input_on_every_channel(seed: int) -> None:
             channel = rng.choice([*CHANNELS, Channel.RPC, Channel.RPC])
             try:
                 if channel is Channel.RPC:
-                    body = encode(nonsense.of(rng.choice(BODIES)))
+                    body = encode(fuzzer.of(rng.choice(BODIES)))
                     call = CallFrame(number, rng.choice(endpoints), 1000, 1, None, 0, body)
                     calls.receive(stranger, boot, [encode(call)])
                 else:
-                    body = encode(nonsense.of(CHANNELS[channel]))
+                    body = encode(fuzzer.of(CHANNELS[channel]))
                     frame = pack_for_epoch(1, body) if channel is Channel.RAFT else body
                     kernel.transport._frame(channel, stranger, boot, frame)
             except RemoteProtocolError:
@@ -300,7 +302,11 @@ def test_a_node_survives_malformed_input_on_every_channel(seed: int) -> None:
             if number % 50 == 0:
                 await cluster.sleep(0.1)
         await cluster[1].config.set("shop", 1)
-        errors = [note.what for note in cluster.notes if isinstance(note.what, InternalError)]
+        errors = [
+            diagnostic.what
+            for diagnostic in cluster.notes
+            if isinstance(diagnostic.what, InternalError)
+        ]
         assert not errors, errors[0].traceback
 
     run_cluster(scenario, nodes=3, seed=seed)

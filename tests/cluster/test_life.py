@@ -254,17 +254,17 @@ def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
         await cluster[0].config.set("ledger", "before")
         for number in range(3):
             cluster.disk(number, full=True)
-        refused: list[MicroosError] = []
+        rejected: list[MicroosError] = []
         # The log first uses up its preallocated space.
         ballast = "x" * 900_000
         for value in range(40):
             try:
                 await cluster[value % 3].config.set(f"d{value}", ballast, timeout=2.0)
             except MicroosError as error:
-                refused.append(error)
-            if len(refused) == 6:
+                rejected.append(error)
+            if len(rejected) == 6:
                 break
-        said = [error for error in refused if isinstance(error, LimitError)]
+        said = [error for error in rejected if isinstance(error, LimitError)]
         assert said
         assert "disk" in str(said[-1])
         for node in cluster.nodes:
@@ -302,14 +302,14 @@ def test_a_failed_fsync_stops_one_member_and_the_others_continue(leads: bool) ->
         await cluster[other].config.set("ledger", 1, timeout=20.0)
         await cluster.wait_until(lambda: bool(failed), 5.0, "it said so")
 
-        (note,) = [n for n in cluster.notes if isinstance(n.what, StorageFailed)]
-        assert note.node == victim
+        (diagnostic,) = [n for n in cluster.notes if isinstance(n.what, StorageFailed)]
+        assert diagnostic.node == victim
         assert "input/output error" in failed[0]
         found = cluster[victim].statistics()
         assert (found.storage, found.ready) == ("failed", False)
-        with pytest.raises(UnavailableError) as refused:
+        with pytest.raises(UnavailableError) as rejected:
             await cluster[victim].config.set("ledger", 2, timeout=2.0)
-        assert refused.value.reason == "storage"
+        assert rejected.value.reason == "storage"
         await cluster[other].config.set("ledger", 3, timeout=20.0)
         cluster.disk(victim, broken=False)
         cluster.crash(victim)
@@ -335,8 +335,8 @@ def test_a_node_with_another_label_never_joins_and_both_sides_count_it() -> None
         seeds = [cluster[number].statistics().counters for number in range(3)]
         assert sum(counters["links.wrong_cluster"] for counters in seeds) > 0
         # Every attempt is counted, but only one per minute is reported.
-        noted = [n for n in cluster.notes if isinstance(n.what, ForeignTraffic) and n.node < 3]
-        assert 0 < len(noted) <= 3
+        reported = [n for n in cluster.notes if isinstance(n.what, ForeignTraffic) and n.node < 3]
+        assert 0 < len(reported) <= 3
 
     run_cluster(scenario, 4, seed=10, first=3)
 
@@ -383,9 +383,9 @@ def test_leaving_nodes_are_never_declared_dead_and_the_last_one_keeps_working(se
         await cluster[0].config.set("ledger", 0)
         stays = seed % 3
         for count, number in enumerate(n for n in range(3) if n != stays):
-            begun = cluster.now
+            started_at = cluster.now
             await cluster.leave(number)
-            assert cluster.now - begun < 5.0
+            assert cluster.now - started_at < 5.0
             await cluster[stays].config.set("ledger", count + 1, timeout=20.0)
 
         await cluster.wait_until(
@@ -410,11 +410,11 @@ def test_nodes_that_leave_together_do_not_wait_for_each_other(
         for node in cluster.nodes:
             await node.kv._wait_ready()
         await cluster[0].kv.bucket("things", int).put("k", 1)
-        begun = cluster.now
+        started_at = cluster.now
         async with trio.open_nursery() as nursery:
             for number in range(3):
                 nursery.start_soon(way, cluster, number)
-        assert cluster.now - begun < 3.0
+        assert cluster.now - started_at < 3.0
 
     run_cluster(scenario, 3, seed=seed)
 
@@ -475,7 +475,7 @@ def test_exiting_the_block_leaves_the_cluster_unless_a_node_task_has_failed(
         machine = cluster.machines[3]
 
         async def live(process: SimulatedProcess) -> None:
-            runtime = machine.runtime(process, lambda source, note: None)
+            runtime = machine.runtime(process, lambda source, diagnostic: None)
             with trio.CancelScope() as scope:
                 try:
                     async with open_in_runtime(runtime, machine.settings(), stop=True) as node:
@@ -542,8 +542,12 @@ def test_a_full_restart_keeps_the_config_and_fencing_tokens_keep_increasing() ->
 
 def test_a_restarted_node_replays_the_log_before_it_opens_and_reports_no_old_events() -> None:
     def proposed(cluster: Cluster) -> list[object]:
-        notes = [note for note in cluster.notes if note.node == 0]
-        return [note.what for note in notes if isinstance(note.what, RingEpochProposed)]
+        diagnostics = [diagnostic for diagnostic in cluster.notes if diagnostic.node == 0]
+        return [
+            diagnostic.what
+            for diagnostic in diagnostics
+            if isinstance(diagnostic.what, RingEpochProposed)
+        ]
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -15,8 +15,8 @@ async def test_errors_of_an_observer_are_counted_and_do_not_stop_the_node(
 ) -> None:
     seen: list[str] = []
 
-    def observe(source: str, note: object) -> None:
-        seen.append(type(note).__name__)
+    def observe(source: str, diagnostic: object) -> None:
+        seen.append(type(diagnostic).__name__)
         raise AssertionError("a mistake of the user")
 
     async with microos.open(settings=Settings.local(), observe=observe) as node:

@@ -167,7 +167,7 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
     assert config.read("db.password.text", secrets="masked").value == "(secret)"
     assert config.history("db")[0].value == {"user": "ann", "password": "(secret)"}
     seen = [config.audit(), config.history("db"), config.sources("db"), [*config._machine.audit]]
-    for verb, arguments in (
+    for operation, arguments in (
         ("config.get", {"path": "db", "sealed": False}),
         ("config.get", {"path": "db.password.text", "sealed": True}),
         ("config.history", {"name": "db"}),
@@ -175,7 +175,7 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
         ("config.audit", {}),
         ("config.sources", {"path": "db"}),
     ):
-        seen.append(await invoke(node, verb, **dict[str, Any](arguments)))
+        seen.append(await invoke(node, operation, **dict[str, Any](arguments)))
     assert "hunter2" not in repr(seen)
     assert b"hunter2" not in config._machine.snapshot()
     assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="encrypted"))
@@ -271,8 +271,8 @@ async def test_a_change_names_what_a_running_application_rejects() -> None:
         )
         right = await invoke(node, "config.set", path="orders.limits.per_minute", value=7)
 
-    (fault,) = wrong["errors"]
-    assert fault == {"path": "orders.limits.per_minute", "message": "Expected `int`, got `str`"}
+    (problem,) = wrong["errors"]
+    assert problem == {"path": "orders.limits.per_minute", "message": "Expected `int`, got `str`"}
     assert "errors" not in right
 
 

@@ -68,9 +68,9 @@ def written(log: Log, version: int) -> DocumentWritten:
     return DocumentWritten(Version(version), Revision(pack_position(1, log.index)))
 
 
-def reason(answer: DocumentWritten | CommandRejected) -> str:
-    assert isinstance(answer, CommandRejected)
-    return answer.reason
+def reason(response: DocumentWritten | CommandRejected) -> str:
+    assert isinstance(response, CommandRejected)
+    return response.reason
 
 
 def test_versions_count_changes_and_continue_after_a_delete() -> None:
@@ -90,11 +90,11 @@ def test_a_conflict_names_the_required_and_the_current_version() -> None:
     log.put({"a": 1})
     log.put({"a": 2})
 
-    answer = log.put({"a": 3}, if_version=1)
+    response = log.put({"a": 3}, if_version=1)
 
-    assert isinstance(answer, CommandRejected)
-    assert (answer.error, answer.reason) == ("ConflictError", "version")
-    assert "config document 'd' is at version 2, not 1; read it again" in answer.message
+    assert isinstance(response, CommandRejected)
+    assert (response.error, response.reason) == ("ConflictError", "version")
+    assert "config document 'd' is at version 2, not 1; read it again" in response.message
     assert log.value() == {"a": 2}
     assert log.put({"a": 3}, if_version=2) == written(log, 3)
 
@@ -128,11 +128,11 @@ def test_deleting_a_field_or_a_document_emits_an_event() -> None:
     log.delete("a.b")
     log.delete()
 
-    left, gone = log.events
+    left, deleted = log.events
     assert isinstance(left, DocumentChanged)
-    assert isinstance(gone, DocumentChanged)
+    assert isinstance(deleted, DocumentChanged)
     assert left.document == encode({"a": {"c": 2}})
-    assert gone == DocumentChanged("", "d", Version(3), Revision(pack_position(1, 3)), None)
+    assert deleted == DocumentChanged("", "d", Version(3), Revision(pack_position(1, 3)), None)
 
 
 def test_deleting_a_missing_document_or_field_changes_nothing() -> None:
@@ -176,10 +176,10 @@ def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
 def test_invalid_values_are_all_rejected_with_the_same_result(data: bytes) -> None:
     log = Log()
 
-    answer = log.do(PutDocument("", "d", data))
+    response = log.do(PutDocument("", "d", data))
 
-    assert answer == log.do(PatchDocument("", "d", ("a",), data))
-    assert reason(answer) == "bad_request"
+    assert response == log.do(PatchDocument("", "d", ("a",), data))
+    assert reason(response) == "bad_request"
     assert log.machine.names("") == ()
 
 
@@ -325,10 +325,10 @@ def test_a_machine_restored_from_a_snapshot_behaves_like_the_original(
         if n == cut:
             restored.machine.restore(log.machine.snapshot())
             restored.index = log.index
-        answer = log.raw(command)
+        response = log.raw(command)
         log.machine.check()
         if n >= cut:
-            assert restored.raw(command) == answer
+            assert restored.raw(command) == response
     if cut < len(commands):
         assert restored.machine.snapshot() == log.machine.snapshot()
         restored.machine.check()

@@ -62,9 +62,10 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
     files = [str(file), str(other), str(missing)]
     # Nothing listens on port 1.
     sources = {"files": files, "url": "http://127.0.0.1:1/c.json", "url_interval": 0.1}
-    notes: list[object] = []
+    diagnostics: list[object] = []
     async with microos.open(
-        settings=Settings.local(config=sources), observe=lambda _, note: notes.append(note)
+        settings=Settings.local(config=sources),
+        observe=lambda _, diagnostic: diagnostics.append(diagnostic),
     ) as node:
         config = node.config
         assert (config.get("a.n"), config.get("b.n")) == (0, 0)
@@ -105,7 +106,11 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
         assert (url.layer, url.state) == ("url", "failed")
         assert "refused" in url.error
         assert [source.state for source in config.sources()[:3]] == ["ok"] * 3
-        recovered = [note.source for note in notes if isinstance(note, ConfigSourceRecovered)]
+        recovered = [
+            diagnostic.source
+            for diagnostic in diagnostics
+            if isinstance(diagnostic, ConfigSourceRecovered)
+        ]
         # The first file may have been read while it was half written.
         assert [name for name in recovered if name != str(file)] == [str(missing), str(other)]
 
@@ -121,14 +126,14 @@ class Server:
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                outer.answer(self)
+                outer.respond(self)
 
             def log_message(self, format: str, *arguments: Any) -> None: ...
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server.server_port}"
 
-    def answer(self, request: BaseHTTPRequestHandler) -> None:
+    def respond(self, request: BaseHTTPRequestHandler) -> None:
         is_known = request.headers["If-None-Match"] == self.tag
         kind, _, left = request.path.removeprefix("/").partition("/")
         status = 302 if kind == "hop" and left != "0" else 304 if is_known else 200

@@ -47,7 +47,7 @@ class OneNode:
         # Not shared by tests: a `SystemClock` is bound to the first event loop that reads it.
         self.runtime = SimpleNamespace(clock=SystemClock(), random=Random, entropy=urandom)
         self.recorder = new_recorder()
-        self.access = Authorizer("", lambda refused: None)
+        self.access = Authorizer("", lambda denial: None)
         self.spawn = nursery.start_soon
         self._index = 0
         # This object stands in for every part of the kernel.
@@ -144,8 +144,10 @@ async def test_a_stored_value_of_another_type_is_reported(nursery: trio.Nursery)
 async def test_a_mistyped_value_is_reported_once_and_the_last_valid_one_stays_in_use(
     nursery: trio.Nursery,
 ) -> None:
-    node, notes = OneNode(nursery), []
-    node.runtime.observe = lambda source, note: notes.append((note.path, note.reason))
+    node, diagnostics = OneNode(nursery), []
+    node.runtime.observe = lambda source, diagnostic: diagnostics.append(
+        (diagnostic.path, diagnostic.reason)
+    )
     path, field = "orders.limits", "orders.limits.per_minute"
 
     assert node.config.value(path, Limits).current == Limits(600)
@@ -166,4 +168,4 @@ async def test_a_mistyped_value_is_reported_once_and_the_last_valid_one_stays_in
     assert node.config.value(path, Limits).current == Limits()
 
     kinds = ["bool", "str", "array", "str", "null"]
-    assert notes == [(path, f"Expected `int`, got `{kind}` - at `{field}`") for kind in kinds]
+    assert diagnostics == [(path, f"Expected `int`, got `{kind}` - at `{field}`") for kind in kinds]

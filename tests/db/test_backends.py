@@ -33,8 +33,8 @@ THREADS = 4
 
 @contextmanager
 def sqlite() -> Iterator[str]:
-    with TemporaryDirectory() as folder:
-        yield f"sqlite:///{folder}/test.db"
+    with TemporaryDirectory() as directory:
+        yield f"sqlite:///{directory}/test.db"
 
 
 @contextmanager
@@ -45,18 +45,18 @@ def memory() -> Iterator[str]:
 @contextmanager
 def third_party() -> Iterator[str]:
     """Install a distribution that consists only of an entry point."""
-    with TemporaryDirectory() as folder:
-        info = Path(folder) / "third_party-1.0.dist-info"
+    with TemporaryDirectory() as directory:
+        info = Path(directory) / "third_party-1.0.dist-info"
         info.mkdir()
         (info / "METADATA").write_text("Metadata-Version: 2.1\nName: third-party\nVersion: 1.0\n")
         (info / "entry_points.txt").write_text(
             "[microos.db]\ndictionary = tests.db.third_party:Dictionary\n"
         )
-        sys.path.append(folder)
+        sys.path.append(directory)
         try:
             yield "dictionary://"
         finally:
-            sys.path.remove(folder)
+            sys.path.remove(directory)
 
 
 @contextmanager
@@ -133,22 +133,22 @@ def test_a_conditional_write_checks_its_precondition(database: Database) -> None
     schema = TableDefinition("states", {"n": "integer"})
 
     assert database.read(schema, "a") is None
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as rejected:
         put(database, schema, "a", {"n": 0}, mode="update")
-    assert refused.value.reason == "absent"
+    assert rejected.value.reason == "absent"
     database.delete(schema, "a", None)
     first = put(database, schema, "a", {"n": 1}, mode="create")
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as rejected:
         put(database, schema, "a", {"n": 2}, mode="create")
-    assert (refused.value.reason, refused.value.facts["version"]) == ("exists", first)
+    assert (rejected.value.reason, rejected.value.facts["version"]) == ("exists", first)
     second = put(database, schema, "a", {"n": 2}, mode="update", version=first)
     for change in (
         lambda: put(database, schema, "a", {"n": 3}, version=first),
         lambda: database.delete(schema, "a", first),
     ):
-        with pytest.raises(ConflictError) as refused:
+        with pytest.raises(ConflictError) as rejected:
             change()
-        assert (refused.value.reason, refused.value.facts["version"]) == ("version", second)
+        assert (rejected.value.reason, rejected.value.facts["version"]) == ("version", second)
     row = database.read(schema, "a")
     assert row is not None
     assert (row.version, row.created, row.expires, row.data) == (second, first, NEVER, '{"n":2}')

@@ -72,7 +72,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
                 administrator._execute(statement)
             administrator.close()
 
-    def answers() -> bool:
+    def is_responding() -> bool:
         try:
             backends[-1].tables()
         except Exception as error:
@@ -112,7 +112,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
             await orders.read("o")
         errors.append(str(raised.value))
         relay.start()
-        eventually(answers, "the driver has connected again")
+        eventually(is_responding, "the driver has connected again")
         await known(cluster, "shop", 1)
         assert [record.value for record in await orders.search(total=1)] == [Order(1)]
 
@@ -153,9 +153,9 @@ def test_cassandra_rejects_searches_that_read_too_many_rows(
 
 def test_a_url_can_require_tls(cassandra: str) -> None:
     backend = open_backend(cassandra.replace("cassandra:", "cassandra+tls:", 1), 1)
-    with pytest.raises(Exception, match="SSL") as refused:  # The server has no certificate.
+    with pytest.raises(Exception, match="SSL") as rejected:  # The server has no certificate.
         backend.identify("")
-    assert backend.classify_error(refused.value) is UnavailableError
+    assert backend.classify_error(rejected.value) is UnavailableError
 
 
 @pytest.mark.parametrize("kind", ["cassandra", "opensearch"])
@@ -167,13 +167,13 @@ def test_a_missing_driver_is_reported(kind: str, monkeypatch: pytest.MonkeyPatch
 
 
 def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
-    for url, fault in (
+    for url, problem in (
         ("cassandra://shop:secret@db", "must end with the keyspace"),
         ("cassandra://shop:se/cret@db/shop", "for TLS; percent-encode"),
         ("opensearch+tls://shop:secret@db", r"or opensearch\+https://… for TLS"),
         ("opensearch://shop:secret@db:port", "for TLS; percent-encode"),
         ("opensearch://shop:secret@db/Shop", "lowercase letters"),
     ):
-        with pytest.raises(ValueError, match=fault) as refused:
+        with pytest.raises(ValueError, match=problem) as rejected:
             open_backend(url, 1)
-        assert "cret" not in str(refused.value)
+        assert "cret" not in str(rejected.value)

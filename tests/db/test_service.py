@@ -56,10 +56,10 @@ async def test_a_health_check_does_not_wait_for_slow_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "CHECK_INTERVAL", 0.01)
-    begun, end, checks = threading.Event(), threading.Event(), list[None]()
+    started, end, checks = threading.Event(), threading.Event(), list[None]()
 
     def read(self: Database, schema: TableDefinition, id: str) -> None:
-        begun.set()
+        started.set()
         assert end.wait(30.0)
 
     def purge(self: Database) -> None:
@@ -73,7 +73,7 @@ async def test_a_health_check_does_not_wait_for_slow_requests(
             await node.db.serve("shop", f"sqlite:///{tmp_path}/shop.db", threads=1)
             table = node.db.table("orders", dict[str, int], database="shop")
             nursery.start_soon(table.read, "o-1")
-            await trio.to_thread.run_sync(begun.wait)
+            await trio.to_thread.run_sync(started.wait)
             before = len(checks)
             while len(checks) < before + 2:  # noqa: ASYNC110 - no event reports this
                 await trio.sleep(0.01)

@@ -162,12 +162,12 @@ def test_a_restarted_server_is_used_without_an_error(
     def write(id: str) -> bool:
         return backend.write([RowWrite("restarts", StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
 
-    def fails_as(expected: type[Exception], *, begun: bool) -> None:
+    def fails_as(expected: type[Exception], *, in_transaction: bool) -> None:
         """Drop the connection during a transaction."""
         with pytest.raises(Exception, match=r".") as raised, backend._transaction() as cursor:
             cursor.execute("DELETE FROM restarts")
             server.stop()
-            if begun:
+            if in_transaction:
                 cursor.execute("DELETE FROM restarts")
         assert backend.classify_error(raised.value) is expected
 
@@ -176,13 +176,13 @@ def test_a_restarted_server_is_used_without_an_error(
     with backend._cursor(), backend._cursor(), backend._cursor():
         assert write("a")
 
-    fails_as(UnavailableError, begun=True)
+    fails_as(UnavailableError, in_transaction=True)
     with pytest.raises(Exception, match="refused") as refused:
         backend.read("restarts", "a")
     assert backend.classify_error(refused.value) is UnavailableError
     server.start()
     assert write("b")
-    fails_as(UncertainError, begun=False)
+    fails_as(UncertainError, in_transaction=False)
     server.start()
     with backend._cursor(), backend._cursor(), backend._cursor():
         assert backend.read("restarts", "a") is not None
@@ -223,9 +223,9 @@ def test_statements_have_a_time_limit(backend: PostgreSQLBackend | MySQLBackend)
 def test_a_url_can_require_tls(server: Server) -> None:
     option = "sslmode=require" if "postgres" in server.url else "ssl_verify_identity=true"
     backend = open_backend(f"{server.url}?{option}", THREADS)
-    with pytest.raises(Exception, match="SSL") as refused:  # The server has no certificate.
+    with pytest.raises(Exception, match="SSL") as rejected:  # The server has no certificate.
         backend.identify("")
-    assert backend.classify_error(refused.value) is UnavailableError
+    assert backend.classify_error(rejected.value) is UnavailableError
 
 
 @dataclass(frozen=True)
@@ -253,9 +253,9 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
             for statement in statements:
                 cursor.execute(statement)
 
-    def set_password(verb: str, password: str) -> None:
+    def set_password(operation: str, password: str) -> None:
         option = "IDENTIFIED BY" if is_mysql else "PASSWORD"
-        administer(f"{verb} USER shop {option} '{password}'")
+        administer(f"{operation} USER shop {option} '{password}'")
 
     set_password("CREATE", "first/pw")
     if is_mysql:
@@ -351,7 +351,7 @@ def test_a_missing_driver_is_reported(
 
 
 def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
-    for url, fault in (
+    for url, problem in (
         ("postgresql://shop:secret@db", "no database"),
         ("postgresql://shop:se/cret@db:port/shop", "an invalid format"),
         ("mysql://shop:secret@db", "no database"),
@@ -359,6 +359,6 @@ def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
         ("mysql://shop:12/cret@db/shop", "an invalid format"),
         ("mysql://shop:secret@db/shop?sslmode=require", "unexpected keyword argument 'sslmode'"),
     ):
-        with pytest.raises(ValueError, match=fault) as refused:
+        with pytest.raises(ValueError, match=problem) as rejected:
             open_backend(url, 1)
-        assert "cret" not in str(refused.value)
+        assert "cret" not in str(rejected.value)

@@ -42,17 +42,17 @@ async def test_functions_share_the_threads_and_return_their_own_results() -> Non
 
 
 async def test_a_cancelled_function_does_not_start_later() -> None:
-    begun, end, ran = threading.Event(), threading.Event(), list[str]()
+    started, end, ran = threading.Event(), threading.Event(), list[str]()
 
     def block() -> None:
-        begun.set()
+        started.set()
         end.wait()
         ran.append("first")
 
     async with trio.open_nursery() as nursery:
         workers = DatabaseThreadPool(1)
         nursery.start_soon(workers.run, block)
-        await trio.to_thread.run_sync(begun.wait)
+        await trio.to_thread.run_sync(started.wait)
         with trio.move_on_after(0) as scope:
             await workers.run(lambda: ran.append("second"))
         assert scope.cancelled_caught
@@ -64,17 +64,17 @@ async def test_a_cancelled_function_does_not_start_later() -> None:
 
 
 async def test_a_running_function_completes_despite_cancellation() -> None:
-    begun, end, ended = threading.Event(), threading.Event(), threading.Event()
+    started, end, ended = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
-        begun.set()
+        started.set()
         end.wait()
         ended.set()
 
     workers = DatabaseThreadPool(1)
     async with trio.open_nursery() as callers:
         callers.start_soon(workers.run, work)
-        await trio.to_thread.run_sync(begun.wait)
+        await trio.to_thread.run_sync(started.wait)
         callers.cancel_scope.cancel()
     end.set()
     await trio.to_thread.run_sync(ended.wait)

@@ -69,9 +69,9 @@ class Member:
                 core.assign(partition.progress, len(sim.events))
             if partition.next is not None or self.is_leaving:
                 core.revoke(number)
-        wanted = core.next_read()
-        if wanted is not None:
-            after, partitions = wanted
+        next_read = core.next_read()
+        if next_read is not None:
+            after, partitions = next_read
             page = [e for e in sim.events[after:] if partitions >> e.key % PARTITIONS & 1][:40]
             for found in page:
                 core.offer(found)
@@ -140,7 +140,7 @@ class Simulation:
         self.handlers: dict[int, Handler] = {}
         self.handled: Counter[int] = Counter()
         self.dead: dict[int, int] = {}
-        self.begun: Counter[int] = Counter()
+        self.last_started: Counter[int] = Counter()
         self.running: dict[tuple[int, int], int] = {}
         """The key of each running event, by session and position."""
         self.order: dict[int, int] = {}
@@ -187,7 +187,7 @@ class Simulation:
             ]
             assert not missing, f"{found.position} overtakes {missing}"
             self.order[found.key] = max(before, found.position)
-        self.begun[found.position] += 1
+        self.last_started[found.position] += 1
         self.running[member.session, found.position] = found.key
 
     def run(self) -> None:
@@ -257,20 +257,20 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
     ended: dict[int, list[int]] = {key: [] for key in keys}
     core, running = ConsumerCore(attempts=3), list[EventDelivery | DeadLetter]()
     core.assign(PartitionProgress(0, 0), 0)
-    wanted, stored = None, 0
+    next_read, stored = None, 0
     now = healthy_until = 0.0
     while sum(map(len, ended.values())) < len(log):
         assert now < 1000.0, "some events are never handled"
         stored = min(len(log), stored + random.randrange(50))
-        wanted = None if core.waits_for_read else wanted
-        if wanted is None:
-            wanted = core.next_read()
-        elif wanted[0] < stored and random.random() < 0.5:  # Events are handled meanwhile.
-            page = log[wanted[0] : min(stored, wanted[0] + random.randrange(1, 100))]
+        next_read = None if core.waits_for_read else next_read
+        if next_read is None:
+            next_read = core.next_read()
+        elif next_read[0] < stored and random.random() < 0.5:  # Events are handled meanwhile.
+            page = log[next_read[0] : min(stored, next_read[0] + random.randrange(1, 100))]
             for found in page:
                 core.offer(found)
             core.read_until(page[-1].position)
-            wanted = None
+            next_read = None
         running += core.take(now)
         assert len({item.stored.key for item in running}) == len(running), (
             "two events with the same key ran concurrently"
@@ -291,7 +291,7 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
             if now < 20 and random.random() < 0.05:  # Another consumer takes over.
                 core.revoke(0)
                 (progress,) = core.prepare_commit()
-                core, wanted = ConsumerCore(attempts=3), None
+                core, next_read = ConsumerCore(attempts=3), None
                 core.assign(msgspec.structs.replace(progress, releases=False), stored)
     for key, positions in ended.items():
         assert positions == [found.position for found in log if found.key == key]
@@ -305,9 +305,9 @@ def test_full_partition_misses_no_events_while_others_are_read() -> None:
     running = []
 
     def read() -> None:
-        wanted = core.next_read()
-        if wanted is not None:
-            after, partitions = wanted
+        next_read = core.next_read()
+        if next_read is not None:
+            after, partitions = next_read
             for found in events[after:]:
                 if partitions >> found.key & 1:
                     core.offer(found)
@@ -336,8 +336,8 @@ def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
 
     assert join(1, "order.placed", "order.paid") == GroupCommandApplied()
     assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
-    refused = join(3, "order.placed")
-    assert isinstance(refused, CommandRejected)
-    assert "'g' has consumers with different topics: order.paid, order.placed" in refused.message
+    rejected = join(3, "order.placed")
+    assert isinstance(rejected, CommandRejected)
+    assert "'g' has consumers with different topics: order.paid, order.placed" in rejected.message
     machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()

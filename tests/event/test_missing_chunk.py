@@ -51,5 +51,9 @@ def test_a_group_waits_for_temporarily_unavailable_events(
 
     cluster = run_cluster(scenario, 1, services=lambda number: [mailer])
 
-    failures = [note.what for note in cluster.notes if isinstance(note.what, MessageFailed)]
+    failures = [
+        diagnostic.what
+        for diagnostic in cluster.notes
+        if isinstance(diagnostic.what, MessageFailed)
+    ]
     assert any("older events were skipped" in failure.error for failure in failures)

@@ -55,8 +55,8 @@ async def events(cluster: Cluster, number: int) -> list[int]:
     return [event.value for event in await cluster[number].event.search("order.*", limit=1000)]
 
 
-def notes(cluster: Cluster, kind: type) -> list[Any]:
-    return [note.what for note in cluster.notes if isinstance(note.what, kind)]
+def diagnostics(cluster: Cluster, kind: type) -> list[Any]:
+    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
 
 
 @DIRECTORIES
@@ -107,7 +107,7 @@ def test_old_nodes_that_stop_together_hand_over_events_and_votes(
 
         await stop_together(cluster, range(4))
 
-        assert not notes(cluster, HandoverIncomplete)
+        assert not diagnostics(cluster, HandoverIncomplete)
         assert await cluster[4].config.set("limit", 2, timeout=20.0) == 2
         cluster.partition([4], [5], [6])
         assert await events(cluster, 5) == list(range(COUNT))
@@ -132,14 +132,14 @@ def test_a_node_without_a_data_directory_takes_the_newest_events(
 
         await cluster[1].wait_ready(1.0)
         assert await events(cluster, 1) == retained
-        assert not notes(cluster, InMemoryDataDropped)
+        assert not diagnostics(cluster, InMemoryDataDropped)
         await cluster[1].config.set("limit", 1)
         await cluster.stop(1)
-        dropped = [note.feature for note in notes(cluster, InMemoryDataDropped)]
+        dropped = [diagnostic.feature for diagnostic in diagnostics(cluster, InMemoryDataDropped)]
         assert dropped == ["config", "events"]
 
     cluster = run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)
-    assert not notes(cluster, EventsUnavailable) + notes(cluster, HandoverIncomplete)
+    assert not diagnostics(cluster, EventsUnavailable) + diagnostics(cluster, HandoverIncomplete)
 
 
 def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None:
@@ -151,7 +151,7 @@ def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None
         cluster.crash(0)
 
         await cluster[1].wait_ready(30.0)
-        assert len(notes(cluster, EventsUnavailable)) == 1
+        assert len(diagnostics(cluster, EventsUnavailable)) == 1
 
         cluster.set_fault_profile()
         cluster.restart(0)

@@ -227,9 +227,9 @@ class Server:
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(self._port)]
         command += ["--appendonly", "yes", "--save", "", "--dir", str(self._directory)]
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        eventually(self._answers, "redis-server answers")
+        eventually(self._is_responding, "redis-server answers")
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", self._port)) != 0:
                 return False
@@ -328,10 +328,10 @@ async def test_group_handles_redis_events_after_a_consumer_has_crashed(server: S
             "MICROOS_EVENT__BACKEND": server.url,
             "MICROOS_SYNC__TTL": "2",
         }
-        program = Path(__file__).with_name("crashing_member.py")
+        script = Path(__file__).with_name("crashing_member.py")
         run = partial(
             trio.run_process,
-            [sys.executable, program],
+            [sys.executable, script],
             env={**os.environ, **environment},
             check=False,
         )

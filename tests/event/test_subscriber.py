@@ -110,7 +110,7 @@ def test_handlers_and_readers_decode_values_with_the_same_rules() -> None:
         found.append(value)
 
     @mailer.on("text.*", group="texts", durable=True)
-    async def texts(value: bytes) -> None:
+    async def strings(value: bytes) -> None:
         found.append(value)
 
     async def scenario(cluster: Cluster) -> None:

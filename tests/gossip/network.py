@@ -51,7 +51,7 @@ class Process:
         self.running = True
         self.paused = False
         self.inbox: list[Callable[[], None]] = []
-        self.notes: list[tuple[float, object]] = []
+        self.diagnostics: list[tuple[float, object]] = []
         self.packets = 0
         self.bytes = 0
 
@@ -192,18 +192,22 @@ class Simulation:
 
     def agree(self) -> bool:
         """Return whether each running process lists exactly the running ones as alive."""
-        wanted = sorted(process.me.node_id for process in self.running)
-        return all(alive(p) == present(p) == wanted for p in self.running)
+        expected = sorted(process.me.node_id for process in self.running)
+        return all(alive(p) == present(p) == expected for p in self.running)
 
     def same(self) -> bool:
         """Return whether all running processes have equal records of the live members."""
         views = [facts(process) for process in self.running]
         return all(view == views[0] for view in views)
 
-    def notes(self, kind: type[N]) -> list[N]:
+    def diagnostics(self, kind: type[N]) -> list[N]:
         """Return the diagnostic events of one type from all processes."""
-        every = [note for process in self.processes.values() for _, note in process.notes]
-        return [note for note in every if isinstance(note, kind)]
+        every = [
+            diagnostic
+            for process in self.processes.values()
+            for _, diagnostic in process.diagnostics
+        ]
+        return [diagnostic for diagnostic in every if isinstance(diagnostic, kind)]
 
     def _schedule(self, when: float, event: Callable[[], None]) -> None:
         heappush(self._heap, (when, next(self._number), event))
@@ -236,7 +240,7 @@ class Simulation:
             self._stream(process, node, message)
         for dial in effects.dials:
             self._dial(process, dial)
-        process.notes += [(self.now, note) for note in effects.diagnostics]
+        process.diagnostics += [(self.now, diagnostic) for diagnostic in effects.diagnostics]
 
     def _datagram(self, source: Process, to: Address, payload: bytes) -> None:
         if self._random.random() < self.loss:
@@ -277,17 +281,17 @@ class Simulation:
             for p in self.processes.values()
         )
         if cut or (target is not None and target.paused):
-            answer = DialCompleted(dial.address, None, None, "timeout")
-            self._deliver_later(dial.timeout, source, answer, None)
+            response = DialCompleted(dial.address, None, None, "timeout")
+            self._deliver_later(dial.timeout, source, response, None)
         elif target is None:
-            answer = DialCompleted(dial.address, None, None, "refused")
-            self._deliver_later(0.001, source, answer, None)
+            response = DialCompleted(dial.address, None, None, "refused")
+            self._deliver_later(0.001, source, response, None)
         else:
             if target is not source:
                 self._link(source, target)
             me = target.me
-            answer = DialCompleted(dial.address, me.node_id, me.boot, "ok")
-            self._deliver_later(0.002, source, answer, None)
+            response = DialCompleted(dial.address, me.node_id, me.boot, "ok")
+            self._deliver_later(0.002, source, response, None)
 
     def _deliver_later(
         self,

@@ -19,9 +19,11 @@ def test_score_stays_in_its_range() -> None:
     assert scores == [0, 0, 0, 1, 0, 7, 6]
 
 
-@pytest.mark.parametrize(("lag", "floor"), [(0.1, 0), (0.25, 1), (0.6, 2), (1.0, 4), (2.0, 7)])
-def test_event_loop_lag_sets_a_lower_bound_for_the_score(lag: float, floor: int) -> None:
-    assert lag_floor(lag, 1.0, 7) == floor
+@pytest.mark.parametrize(
+    ("lag", "lower_bound"), [(0.1, 0), (0.25, 1), (0.6, 2), (1.0, 4), (2.0, 7)]
+)
+def test_event_loop_lag_sets_a_lower_bound_for_the_score(lag: float, lower_bound: int) -> None:
+    assert lag_floor(lag, 1.0, 7) == lower_bound
 
 
 def test_maximum_lateness_counts_for_three_intervals() -> None:

@@ -39,7 +39,7 @@ def test_nodes_started_together_find_each_other(size: int) -> None:
 
     assert sim.agree()
     assert sim.same()
-    assert not sim.notes(diagnostics.MemberSuspected)
+    assert not sim.diagnostics(diagnostics.MemberSuspected)
 
 
 @pytest.mark.sim
@@ -118,10 +118,10 @@ def test_crash_is_reported_once_on_every_other_node(host_down: bool, within: flo
     sim.run(10.0)
 
     deaths = [
-        (process.me.node_id, note.node_id)
+        (process.me.node_id, diagnostic.node_id)
         for process in sim.running
-        for _, note in process.notes
-        if isinstance(note, diagnostics.MemberDied)
+        for _, diagnostic in process.diagnostics
+        if isinstance(diagnostic, diagnostics.MemberDied)
     ]
     assert sorted(deaths) == [(process.me.node_id, victim.me.node_id) for process in sim.running]
 
@@ -133,14 +133,14 @@ def test_leave_is_never_reported_as_a_death() -> None:
 
     sim.do(leaver, lambda core, now: core.leave(now))
     sim.run(0.1)
-    assert diagnostics.LeaveCompleted(3) in sim.notes(diagnostics.LeaveCompleted)
+    assert diagnostics.LeaveCompleted(3) in sim.diagnostics(diagnostics.LeaveCompleted)
     leaver.running = False
     sim.run(30.0)
 
     assert {member(p, leaver).state for p in sim.running} == {MemberState.LEFT}
-    assert len(sim.notes(diagnostics.MemberLeft)) == 9
-    assert not sim.notes(diagnostics.MemberDied)
-    assert not sim.notes(diagnostics.MemberSuspected)
+    assert len(sim.diagnostics(diagnostics.MemberLeft)) == 9
+    assert not sim.diagnostics(diagnostics.MemberDied)
+    assert not sim.diagnostics(diagnostics.MemberSuspected)
 
 
 @pytest.mark.sim
@@ -152,7 +152,7 @@ def test_twenty_percent_packet_loss_causes_no_death(seed: int) -> None:
 
     sim.run(120.0)
 
-    assert not sim.notes(diagnostics.MemberDied)
+    assert not sim.diagnostics(diagnostics.MemberDied)
     assert sim.agree()
 
 
@@ -170,8 +170,8 @@ def test_loss_jitter_and_pauses_cause_no_death_in_a_thousand_intervals() -> None
         sim.run(10.0 * interval)
         assert all(paused.me.node_id in alive(process) for process in sim.running)
 
-    assert sim.notes(diagnostics.SelfAccused)
-    assert not sim.notes(diagnostics.MemberDied)
+    assert sim.diagnostics(diagnostics.SelfAccused)
+    assert not sim.diagnostics(diagnostics.MemberDied)
 
 
 @pytest.mark.sim
@@ -183,7 +183,7 @@ def test_partition_heals_without_intervention(size: int, cut: int) -> None:
     sim.run(60.0)
     assert {len(present(p)) for p in sides[0]} == {cut}
     assert {len(present(p)) for p in sides[1]} == {size - cut}
-    suspected = len(sim.notes(diagnostics.MemberSuspected))
+    suspected = len(sim.diagnostics(diagnostics.MemberSuspected))
 
     sim.heal()
     sim.run_until(sim.agree, 10.0)
@@ -192,7 +192,7 @@ def test_partition_heals_without_intervention(size: int, cut: int) -> None:
     assert sim.agree()
     assert sim.same()
     # Each accused node raises its incarnation before the tables merge, so few are suspected.
-    assert len(sim.notes(diagnostics.MemberSuspected)) - suspected <= size
+    assert len(sim.diagnostics(diagnostics.MemberSuspected)) - suspected <= size
 
 
 @pytest.mark.sim
@@ -203,13 +203,13 @@ def test_suspicions_of_a_partitioned_node_clear_soon_after_healing(cut: float, s
     sim.split(sim.running[1:], sim.running[:1])
     sim.run(cut)
     sim.heal()
-    died = len(sim.notes(diagnostics.MemberDied))
+    died = len(sim.diagnostics(diagnostics.MemberDied))
 
     sim.run_until(sim.agree, 5.0)
     sim.run(60.0)
 
     assert sim.agree()
-    assert len(sim.notes(diagnostics.MemberDied)) == died
+    assert len(sim.diagnostics(diagnostics.MemberDied)) == died
 
 
 @pytest.mark.sim
@@ -226,7 +226,10 @@ def test_node_never_loses_members_of_its_own_side(cut: float) -> None:
     for side in sides:
         names = {process.me.node_id for process in side}
         died = {
-            n.node_id for p in side for _, n in p.notes if isinstance(n, diagnostics.MemberDied)
+            n.node_id
+            for p in side
+            for _, n in p.diagnostics
+            if isinstance(n, diagnostics.MemberDied)
         }
         assert not died & names
 
@@ -240,11 +243,15 @@ def test_paused_node_refutes_and_accuses_no_other_node() -> None:
     sim.pause(paused, 2.5)
     sim.run(12.0)
 
-    accusers = {note.by for note in sim.notes(diagnostics.MemberSuspected)}
-    assert any(isinstance(note, diagnostics.GossipStalled) for _, note in paused.notes)
-    assert any(isinstance(note, diagnostics.SelfAccused) for _, note in paused.notes)
+    accusers = {diagnostic.by for diagnostic in sim.diagnostics(diagnostics.MemberSuspected)}
+    assert any(
+        isinstance(diagnostic, diagnostics.GossipStalled) for _, diagnostic in paused.diagnostics
+    )
+    assert any(
+        isinstance(diagnostic, diagnostics.SelfAccused) for _, diagnostic in paused.diagnostics
+    )
     assert paused.me.node_id not in accusers
-    assert not sim.notes(diagnostics.MemberDied)
+    assert not sim.diagnostics(diagnostics.MemberDied)
     assert sim.agree()
 
 
@@ -261,7 +268,7 @@ def test_stalling_nodes_do_not_accuse_healthy_nodes() -> None:
         sim.run(9.0)
     sim.run(15.0)
 
-    victims = {note.node_id for note in sim.notes(diagnostics.MemberSuspected)}
+    victims = {diagnostic.node_id for diagnostic in sim.diagnostics(diagnostics.MemberSuspected)}
     assert victims <= {process.me.node_id for process in stalling}
     assert sim.agree()
 
@@ -273,10 +280,10 @@ def test_restart_replaces_the_old_process_immediately_without_suspicion() -> Non
 
     again = sim.restart(sim.running[3])
     sim.run_until(lambda: all(member(p, again).boot == again.me.boot for p in sim.running), 1.0)
-    suspected = len(sim.notes(diagnostics.MemberSuspected))
+    suspected = len(sim.diagnostics(diagnostics.MemberSuspected))
     sim.run(10.0)
 
-    assert len(sim.notes(diagnostics.MemberSuspected)) == suspected
+    assert len(sim.diagnostics(diagnostics.MemberSuspected)) == suspected
     assert sim.agree()
 
 
@@ -293,8 +300,8 @@ def test_anti_entropy_delivers_updates_that_gossip_lost() -> None:
     assert not any(member(p, one).states for p in sim.running if p is not one)
 
     sim.run_until(lambda: all(member(p, one).states for p in sim.running), 8.0)
-    assert sim.notes(diagnostics.DigestRepaired)
-    assert not sim.notes(diagnostics.MemberDied)
+    assert sim.diagnostics(diagnostics.DigestRepaired)
+    assert not sim.diagnostics(diagnostics.MemberDied)
 
 
 @pytest.mark.sim

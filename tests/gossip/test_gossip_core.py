@@ -130,9 +130,9 @@ def test_accusation_is_refuted_directly_to_the_accuser() -> None:
     node.receive(suspect("me", WALL, by="a"), sender("a"), 0.1)
     effects = node.take()
 
-    answer = sent_messages(effects, to="a")[0]
-    assert isinstance(answer, AliveUpdate)
-    assert answer.incarnation == WALL + 1
+    response = sent_messages(effects, to="a")[0]
+    assert isinstance(response, AliveUpdate)
+    assert response.incarnation == WALL + 1
     assert diagnostics.SelfAccused(NodeId("a"), Incarnation(WALL + 1)) in effects.diagnostics
     assert node.score == 1
 
@@ -195,7 +195,7 @@ def test_silent_member_becomes_suspect_and_then_dead() -> None:
 
     effects = run(node, 8.0)
 
-    observed = [note for step in effects for note in step.diagnostics]
+    observed = [diagnostic for step in effects for diagnostic in step.diagnostics]
     assert [
         type(n)
         for n in observed
@@ -285,7 +285,7 @@ def test_in_a_cluster_of_two_refused_dials_prove_a_death_within_a_quarter_second
     refuse_dial(node, "a", 0.101)
     assert [dial.address for e in run(node, 0.152) for dial in e.dials] == [address("a")]
     refuse_dial(node, "a", 0.153)
-    observed = [note for effects in run(node, 0.36) for note in effects.diagnostics]
+    observed = [diagnostic for effects in run(node, 0.36) for diagnostic in effects.diagnostics]
 
     assert diagnostics.MemberDied(NodeId("a"), BootId(ord("a")), True) in observed
 
@@ -323,9 +323,9 @@ def test_join_is_answered_with_the_full_table() -> None:
 
     node.receive(PushPull(0, True, True, [alive("c")]), sender("c", link=True), 0.1)
 
-    [answer] = [m for to, m in node.take().streams if isinstance(m, PushPull) and to == "c"]
-    assert not answer.needs_reply
-    assert {r.node_id for r in answer.records if isinstance(r, AliveUpdate)} == {
+    [response] = [m for to, m in node.take().streams if isinstance(m, PushPull) and to == "c"]
+    assert not response.needs_reply
+    assert {r.node_id for r in response.records if isinstance(r, AliveUpdate)} == {
         "me",
         "a",
         "b",
@@ -357,10 +357,12 @@ def test_rejected_join_is_reported_once_with_the_rejecting_seed() -> None:
         refuse = JoinRejection("name", "10.0.0.2", ord("b"))
         node.receive(refuse, sender("a", boot=9, link=True), now)
         refused += [
-            note for note in node.take().diagnostics if isinstance(note, diagnostics.JoinRejected)
+            diagnostic
+            for diagnostic in node.take().diagnostics
+            if isinstance(diagnostic, diagnostics.JoinRejected)
         ]
-        [answer] = node.seeds_missing().values()
-        assert answer == JoinOutcome("rejected:name", NodeId("a"), address("b"))
+        [response] = node.seeds_missing().values()
+        assert response == JoinOutcome("rejected:name", NodeId("a"), address("b"))
 
     assert refused == [diagnostics.JoinRejected("name", NodeId("a"), seed)]
 
@@ -448,7 +450,7 @@ def test_member_that_others_have_lost_is_first_suspected() -> None:
     node.receive(lost, sender("b"), 0.1)
     assert state(node, "a").state is MemberState.SUSPECT
 
-    found = [note for effects in run(node, 30.0) for note in effects.diagnostics]
+    found = [diagnostic for effects in run(node, 30.0) for diagnostic in effects.diagnostics]
     assert diagnostics.MemberDied in map(type, found)
 
 

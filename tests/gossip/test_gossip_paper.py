@@ -71,7 +71,7 @@ def test_swim_3_1_indirect_probes_reach_a_member_behind_one_broken_path() -> Non
     sim.sever(nodes[0], nodes[1])
     sim.run(60.0)
 
-    assert not sim.notes(diagnostics.MemberDied)
+    assert not sim.diagnostics(diagnostics.MemberDied)
     assert sim.agree()
 
 

@@ -224,7 +224,7 @@ def test_members_converge_after_bogus_updates_about_them(seed: int) -> None:
     faulty = processes[3]
     nodes = [process.me.node_id for process in processes] + [NodeId("invented")]
     boots = [process.me.boot for process in processes] + [BootId(7)]
-    nonsense = MessageFuzzer(
+    fuzzer = MessageFuzzer(
         rng,
         lambda: [int(member(processes[0], process).incarnation) for process in processes],
         {
@@ -236,7 +236,7 @@ def test_members_converge_after_bogus_updates_about_them(seed: int) -> None:
     for _ in range(60):
         target = processes[rng.randrange(3)]
         sender = GossipSender(faulty.me.boot, faulty.me.address, faulty.me.node_id)
-        message = nonsense.of(rng.choice([DatagramMessage, LinkMessage]))
+        message = fuzzer.of(rng.choice([DatagramMessage, LinkMessage]))
         target.core.receive(message, sender, sim.now)
         sim.do(target, lambda core, now: None)
         sim.run(rng.choice([0.0, 0.1]))
@@ -266,7 +266,7 @@ def test_a_flood_of_accusations_counts_as_one() -> None:
         sender = GossipSender(one.me.boot, one.me.address)
         sim.do(victim, lambda core, now: core.receive(accusation, sender, now))  # noqa: B023
         assert member(victim, victim).incarnation == known + 1
-    assert len(sim.notes(SelfAccused)) == 1
+    assert len(sim.diagnostics(SelfAccused)) == 1
     sim.run_until(sim.agree, within=5.0)
 
 
@@ -395,6 +395,6 @@ def test_thousands_of_records_that_wait_for_memory_do_not_keep_a_node_busy() -> 
         boot, size = BootId(n + 100), limits.RECORD_MAX
         news = AliveUpdate(NodeId(f"{n}"), boot, Incarnation(1), "n", "h", n, {}, 5, size, b"")
         one.core.receive(news, sender, sim.now)
-    begun = process_time()
+    started_at = process_time()
     one.core.wake(sim.now + 0.05)
-    assert process_time() - begun < 1.0  # This normally takes 0.04 s.
+    assert process_time() - started_at < 1.0  # This normally takes 0.04 s.

@@ -87,9 +87,11 @@ class Gateway(NamedTuple):
 
     def ask(self, method: str, path: str, headers: dict[str, str], **options: Any) -> Any:
         """Return (status, data or error)."""
-        answer = httpx.request(method, self.url + path, headers=headers, timeout=TIMEOUT, **options)
-        body = answer.json()
-        return answer.status_code, body["data"] if answer.is_success else body["error"]
+        response = httpx.request(
+            method, self.url + path, headers=headers, timeout=TIMEOUT, **options
+        )
+        body = response.json()
+        return response.status_code, body["data"] if response.is_success else body["error"]
 
 
 @pytest.fixture(scope="module")
@@ -236,15 +238,18 @@ def test_editing_a_config_document_as_json_keeps_the_other_fields(gateway: Gatew
     fees = {"rate": 1, "key": b"\xff", "caps": [math.inf], "by_id": {7: Decimal("0.10")}}
     node.config.set("fees", fees)
     eventually(lambda: gateway.ask("GET", "/config/fees", headers)[0] == 200, "the gateway has it")
-    shown = gateway.ask("GET", "/config/fees", headers)[1]["value"]
+    displayed = gateway.ask("GET", "/config/fees", headers)[1]["value"]
 
     def save(value: Any) -> Any:
         assert gateway.ask("PUT", "/config/fees", headers, json={"value": value})[0] == 200
         return node.config.read_latest("fees").value
 
-    assert save(shown | {"rate": 2, "caps": [None, 5]}) == fees | {"rate": 2, "caps": [math.inf, 5]}
+    assert save(displayed | {"rate": 2, "caps": [None, 5]}) == fees | {
+        "rate": 2,
+        "caps": [math.inf, 5],
+    }
     assert save({"rate": 3}) == {"rate": 3}
-    assert save(shown) == fees
+    assert save(displayed) == fees
 
 
 def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gateway) -> None:
@@ -288,8 +293,8 @@ def test_all_responses_are_described_by_the_openapi_document(
     gateway: Gateway, scale: int, tmp_path: Path
 ) -> None:
     headers = gateway.token("admin")
-    answer = httpx.get(f"{gateway.url}/openapi.json", headers=headers, timeout=TIMEOUT)
-    schemas = answer.json()["components"]["schemas"]
+    response = httpx.get(f"{gateway.url}/openapi.json", headers=headers, timeout=TIMEOUT)
+    schemas = response.json()["components"]["schemas"]
     assert schemas["shop.price"]["properties"]["arguments"]["required"] == ["item"]
     assert schemas["shop.price.Item"]["required"] == ["name"]
     assert "shop.price" in schemas["CallCollectArguments"]["discriminator"]["mapping"]

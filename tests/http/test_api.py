@@ -35,7 +35,7 @@ from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes, eventuall
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-PROGRAM = str(Path(sys.executable).with_name("microos"))
+SCRIPT = str(Path(sys.executable).with_name("microos"))
 
 shop = microos.Service("shop", version="1.2")
 
@@ -47,11 +47,11 @@ def price(item: str, count: int = 1) -> int:
     return len(item) * count
 
 
-FIGURES = {"rate", "error_rate", "p50_ms", "p99_ms"}
+STATISTICS = {"rate", "error_rate", "p50_ms", "p99_ms"}
 HISTORIES = {"rate_history", "error_rate_history"}
 SERVICE = {
     *("name", "health", "versions", "instances", "instances_up"),
-    *(FIGURES | HISTORIES),
+    *(STATISTICS | HISTORIES),
 }
 
 
@@ -124,9 +124,9 @@ def test_responses_match_the_documented_schema(
             unchecked = {path for path in document["paths"] if "get" in document["paths"][path]}
 
             def get(path: str, *, is_local: bool = False) -> Any:
-                answer = client.get(f"/microos/api/v1{path}")
-                assert answer.status_code == 200, answer.text
-                found = answer.json()
+                response = client.get(f"/microos/api/v1{path}")
+                assert response.status_code == 200, response.text
+                found = response.json()
                 unchecked.discard(validate(document, path, found))
                 meta = found["meta"]
                 assert (meta["coordinator"], meta["nodes"], meta["missing"]) == ("shop-1", 2, [])
@@ -174,7 +174,7 @@ def test_responses_match_the_documented_schema(
             assert found["instances"][0].keys() >= {"node", "address", "state", "in_flight"}
             assert found["instances"][0]["error_rate"] == pytest.approx(0.2)
             (endpoint,) = found["endpoints"]
-            assert endpoint.keys() >= {"idempotent", *FIGURES, *HISTORIES}
+            assert endpoint.keys() >= {"idempotent", *STATISTICS, *HISTORIES}
             assert endpoint["parameters"]["required"] == ["item"]
             assert endpoint["parameters"]["properties"]["count"]["default"] == 1
             assert len(found["latency"]["p99"]) == 60
@@ -282,9 +282,9 @@ def test_responses_match_the_documented_schema(
                 ("/logs?level=loud", 422, "loud"),
                 ("/logs/tail?service=shpo", 422, "shpo"),
             ):
-                answer = client.get(f"/microos/api/v1{path}")
-                error = answer.json()["error"]
-                assert (answer.status_code, error["kind"]) == (status, "rejected")
+                response = client.get(f"/microos/api/v1{path}")
+                error = response.json()["error"]
+                assert (response.status_code, error["kind"]) == (status, "rejected")
                 assert word in error["message"]
 
             other.kill()
@@ -313,7 +313,7 @@ def node(tmp_path: Path) -> Iterator[tuple[Process, str]]:
 
 
 def console(process: Process, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [PROGRAM, "console", "--node", process.address, "--cluster", CLUSTER, *options]
+    command = [SCRIPT, "console", "--node", process.address, "--cluster", CLUSTER, *options]
     return subprocess.run(command, capture_output=True, text=True, timeout=30.0, check=False)
 
 
@@ -330,9 +330,9 @@ def test_the_printed_url_opens_the_api_and_its_token_is_in_no_log(
     node: tuple[Process, str],
 ) -> None:
     process, url = node
-    with opened(url, "cluster") as answer:
-        assert json.load(answer)["meta"]["coordinator"] == process.name
-        assert answer.headers["Cache-Control"] == "no-store"
+    with opened(url, "cluster") as response:
+        assert json.load(response)["meta"]["coordinator"] == process.name
+        assert response.headers["Cache-Control"] == "no-store"
     with pytest.raises(urllib.error.HTTPError, match="401"):
         opened(url.replace("@", "0@"), "cluster")
 
@@ -348,8 +348,8 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
     node: tuple[Process, str], tmp_path: Path
 ) -> None:
     process, url = node
-    with opened(url, "logs") as answer:
-        last = json.load(answer)["data"]["lines"][-1]
+    with opened(url, "logs") as response:
+        last = json.load(response)["data"]["lines"][-1]
     with opened(url, f"logs/tail?since={last['time'] - 1e-6}") as tail:
         assert last == json.loads(tail.readline().removeprefix(b"data: "))
     with ExitStack() as readers:
@@ -370,7 +370,7 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
         assert process.terminate() == 0  # The other clients are still reading.
 
 
-PROGRAM_WITH_NODE = """
+SCRIPT_WITH_NODE = """
 from contextlib import asynccontextmanager
 import microos, microos.aio, uvicorn
 from fastapi import FastAPI
@@ -389,14 +389,14 @@ uvicorn.run(app, port={port})
 
 def test_an_application_stops_even_while_a_browser_follows_the_log() -> None:
     port, address = free_port(), f"127.0.0.1:{free_port()}"
-    program = subprocess.Popen(
-        [sys.executable, "-c", PROGRAM_WITH_NODE.format(port=port)],
+    application = subprocess.Popen(
+        [sys.executable, "-c", SCRIPT_WITH_NODE.format(port=port)],
         env={**os.environ, "MICROOS_BIND": address, "MICROOS_CLUSTER": CLUSTER},
         stderr=subprocess.PIPE,
         text=True,
     )
     try:
-        command = [PROGRAM, "console", "--node", address, "--cluster", CLUSTER]
+        command = [SCRIPT, "console", "--node", address, "--cluster", CLUSTER]
         command += ["--api", "--url", f"http://127.0.0.1:{port}/microos"]
 
         def url() -> str:
@@ -404,12 +404,12 @@ def test_an_application_stops_even_while_a_browser_follows_the_log() -> None:
 
         tail = eventually(lambda: _tail(eventually(url, "the node runs").strip()), "it answers")
         assert tail.readline()
-        program.terminate()
-        _, log = program.communicate(timeout=TIMEOUT)
+        application.terminate()
+        _, log = application.communicate(timeout=TIMEOUT)
         assert "Traceback" not in log
     finally:
-        program.kill()
-        program.wait()
+        application.kill()
+        application.wait()
 
 
 def _tail(url: str) -> Any:

@@ -51,7 +51,7 @@ def take(item: str) -> str:
     return f"{identity.name} took a {item}"
 
 
-def answer() -> Iterator[str]:
+def stream_response() -> Iterator[str]:
     """Call another service while the response is already streaming."""
     yield blocking.current_node().call(take, "book")
 
@@ -78,7 +78,7 @@ def fastapi_application() -> Get:
 
     @app.get("/take")
     def _take(user: Annotated[Identity, Depends(requires("stock:write"))]) -> str:
-        return f"{user.name}: {''.join(answer())}"
+        return f"{user.name}: {''.join(stream_response())}"
 
     @app.get("/open")
     async def _open() -> str:
@@ -99,7 +99,7 @@ def starlette_application() -> Get:
     def _take() -> str:
         user = current_identity()
         assert user is not None
-        return f"{user.name}: {''.join(answer())}"
+        return f"{user.name}: {''.join(stream_response())}"
 
     outer = FastAPI()
 
@@ -125,7 +125,7 @@ def greeted() -> Iterator[str]:
     user = current_identity()
     assert user is not None
     yield f'"{user.name}: '
-    yield from answer()
+    yield from stream_response()
     yield '"'
 
 

@@ -114,10 +114,12 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
 
         with microos.span("pay"):
             trace = headers()["traceparent"]
-            answers = [client.put("http://billing/pay?id=1", data={"sum": "5"}) for _ in range(30)]
+            responses = [
+                client.put("http://billing/pay?id=1", data={"sum": "5"}) for _ in range(30)
+            ]
 
-        assert {answer.status_code for answer in answers} == {200}
-        seen = answers[0].json()
+        assert {response.status_code for response in responses} == {200}
+        seen = responses[0].json()
         assert seen["name"] == "good"
         assert seen["path"] == "/v1/pay?id=1"
         assert seen["host"] == f"127.0.0.1:{ports[0]}"
@@ -132,11 +134,11 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
             return nodes[0].router.statistics().endpoints[0].error > 0
 
         testing.eventually(has_tried_others, "a request has reached another instance")
-        (figures,) = nodes[0].router.statistics().endpoints
-        assert figures.endpoint == "billing.*"
-        assert figures.retries == figures.error
+        (statistics,) = nodes[0].router.statistics().endpoints
+        assert statistics.endpoint == "billing.*"
+        assert statistics.retries == statistics.error
         # Suspicion and circuit breakers keep the other instances out, so few requests reach them.
-        assert figures.retries < 10
+        assert statistics.retries < 10
         best, *others = nodes[0].router.explain("billing.*")
         assert best.node == "n0"
         assert any(each.reasons for each in others)
@@ -178,8 +180,8 @@ def test_an_asyncio_application_uses_the_router_for_its_requests(ports: list[int
         async with testing.nodes(3) as nodes:
             await asyncio.to_thread(announce, nodes, ports)
             async with httpx.AsyncClient(transport=HttpxTransport(nodes[0])) as client:
-                answers = [await client.get("http://billing/") for _ in range(10)]
-            assert {answer.json()["name"] for answer in answers} == {"good"}
+                responses = [await client.get("http://billing/") for _ in range(10)]
+            assert {response.json()["name"] for response in responses} == {"good"}
 
             choice = nodes[0].router.select("billing")
             assert len(choice.instances) == 3

@@ -65,9 +65,9 @@ def cloud_event(id: str, data: Any, **attributes: Any) -> CloudEvent:
 
 def read(client: TestClient, **query: str | int) -> list[Any]:
     """Return events as the SDK reads them."""
-    answer = client.get("/events", params=query)
-    assert (answer.status_code, answer.headers["content-type"]) == (200, BATCH)
-    return [JSON.read(CloudEvent, msgspec.json.encode(each)) for each in answer.json()]
+    response = client.get("/events", params=query)
+    assert (response.status_code, response.headers["content-type"]) == (200, BATCH)
+    return [JSON.read(CloudEvent, msgspec.json.encode(each)) for each in response.json()]
 
 
 SENT = [
@@ -96,12 +96,14 @@ def test_cloud_events_round_trip(client: TestClient, mode: str) -> None:
     for _ in range(2):  # The duplicates are published only once.
         if mode == "batch":
             body = b"[%b]" % b",".join(JSON.write(each) for each in sent)
-            answers = [client.post("/events", content=body, headers={"content-type": BATCH})]
+            responses = [client.post("/events", content=body, headers={"content-type": BATCH})]
         else:
             convert = http.to_binary if mode == "binary" else http.to_structured
             messages = [convert(each, JSON) for each in sent]
-            answers = [client.post("/events", content=m.body, headers=m.headers) for m in messages]
-        assert {(answer.status_code, answer.text) for answer in answers} == {(204, "")}
+            responses = [
+                client.post("/events", content=m.body, headers=m.headers) for m in messages
+            ]
+        assert {(response.status_code, response.text) for response in responses} == {(204, "")}
 
     found = read(client, topic=f"{mode}.*")
 
@@ -213,11 +215,11 @@ def test_waiting_requests_do_not_block_health_checks(
             # Starlette has 40 threads for all requests.
             await asyncio.to_thread(lambda: [waiting.acquire(timeout=TIMEOUT) for _ in range(40)])
             try:
-                answer = await asyncio.wait_for(web.get("/health/live"), TIMEOUT / 4)
+                response = await asyncio.wait_for(web.get("/health/live"), TIMEOUT / 4)
             finally:
                 release.set()
                 await asyncio.gather(*tasks)
-            return answer.status_code
+            return response.status_code
 
     assert asyncio.run(check()) == 200
 
@@ -247,10 +249,10 @@ def test_an_invalid_event_is_rejected_with_the_name_of_its_attribute(
 ) -> None:
     events = [{**REQUIRED, "type": "never"}, {**REQUIRED, **change}]
     body = msgspec.json.encode(events)
-    answer = client.post("/events", content=body, headers={"content-type": BATCH})
+    response = client.post("/events", content=body, headers={"content-type": BATCH})
 
-    assert answer.status_code == 422
-    assert answer.json()["error"]["message"].startswith(f"{name}: ")
+    assert response.status_code == 422
+    assert response.json()["error"]["message"].startswith(f"{name}: ")
     assert read(client, topic="never") == []
 
 

@@ -41,8 +41,8 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     guide = guide.replace("microos-node ", f"microos-node --bind {own} --data-dir data ")
     # This response never ends.
     guide = re.sub("^(curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", guide, flags=re.MULTILINE)
-    (program,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
-    (tmp_path / "shop.py").write_text(program)
+    (application,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    (tmp_path / "shop.py").write_text(application)
     start, *requests = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
 
     shell = subprocess.Popen(
@@ -61,9 +61,9 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
         os.killpg(shell.pid, signal.SIGKILL)  # Kill the background processes too.
 
     assert code == 0, (tmp_path / "log").read_text()
-    answers = json_of((tmp_path / "answers").read_text())
-    assert answers[0]["data"]["result"] == 1990
-    assert [each["data"]["version"] for each in answers[2:4]] == [1, 2]
+    responses = json_of((tmp_path / "answers").read_text())
+    assert responses[0]["data"]["result"] == 1990
+    assert [each["data"]["version"] for each in responses[2:4]] == [1, 2]
     assert '"order.placed"' in (tmp_path / "tail").read_text()
     assert json.loads((tmp_path / "api.json").read_text())["openapi"] == "3.1.0"
-    assert len(answers) + 3 == "\n".join(requests).count("curl ")  # The others print no JSON.
+    assert len(responses) + 3 == "\n".join(requests).count("curl ")  # The others print no JSON.

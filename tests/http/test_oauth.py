@@ -74,7 +74,7 @@ class Server:
         return f"{self.urls[0]}/oauth/authorize?{urlencode({**query, **changes})}"
 
     def code(self) -> str:
-        return str(answer_of(log_in(self.login_url()))["code"])
+        return str(redirect_parameters(log_in(self.login_url()))["code"])
 
     def tokens(
         self, code: str, changes: Mapping[str, str] = {}, index: int = 1
@@ -99,8 +99,8 @@ class Server:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    key, folder = format_key(bytes(KEY_SIZE)), tmp_path_factory.mktemp("oauth")
-    with Processes(folder, MICROOS_SECRET=key) as nodes:
+    key, directory = format_key(bytes(KEY_SIZE)), tmp_path_factory.mktemp("oauth")
+    with Processes(directory, MICROOS_SECRET=key) as nodes:
         nodes.form(3, "--http", "127.0.0.1:0")
         settings = microos.Settings.local(cluster=CLUSTER, secret=key)
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
@@ -127,7 +127,7 @@ def log_in(url: str, name: str = "ann", password: str = PASSWORD) -> requests.Re
         return browser.post(url, data=form, allow_redirects=False, timeout=10)
 
 
-def answer_of(response: requests.Response) -> dict[str, str]:
+def redirect_parameters(response: requests.Response) -> dict[str, str]:
     """Return the query parameters of the redirect back to the client."""
     assert response.status_code == 303, response.text
     return {name: value[0] for name, value in parse_qs(response.headers["location"]).items()}
@@ -232,7 +232,7 @@ def test_the_issuer_of_a_mounted_server_is_its_public_url(configured: str) -> No
     assert metadata["token_endpoint"] == f"{issuer}/oauth/token"
 
 
-def refusal(response: requests.Response) -> tuple[int, str]:
+def error_of(response: requests.Response) -> tuple[int, str]:
     assert response.headers["cache-control"] == "no-store"
     return response.status_code, response.json()["error"]
 
@@ -241,7 +241,7 @@ def test_a_stolen_code_or_refresh_token_revokes_the_login(server: Server) -> Non
     code = server.code()
     first = server.tokens(code).json()
     assert server.is_active(first["access_token"])
-    assert refusal(server.tokens(code)) == (400, "invalid_grant")
+    assert error_of(server.tokens(code)) == (400, "invalid_grant")
     eventually(lambda: not server.is_active(first["access_token"]), "the token of the thief ends")
 
     def refresh(token: str, index: int) -> requests.Response:
@@ -252,17 +252,17 @@ def test_a_stolen_code_or_refresh_token_revokes_the_login(server: Server) -> Non
     newest = refresh(stolen, 0).json()
     # The thief looks like the client retrying a lost response, until the client's next request.
     thief = refresh(stolen, 1).json()
-    assert refusal(refresh(newest["refresh_token"], 0)) == (400, "invalid_grant")
-    assert refusal(refresh(thief["refresh_token"], 1)) == (400, "invalid_grant")
+    assert error_of(refresh(newest["refresh_token"], 0)) == (400, "invalid_grant")
+    assert error_of(refresh(thief["refresh_token"], 1)) == (400, "invalid_grant")
     eventually(lambda: not server.is_active(thief["access_token"]), "the token of the thief ends")
 
 
 def test_a_code_needs_its_verifier_its_url_and_its_client(server: Server) -> None:
     for change in ({"code_verifier": "w" * 43}, {"redirect_uri": SHOP}):
-        assert refusal(server.tokens(server.code(), change)) == (400, "invalid_grant")
+        assert error_of(server.tokens(server.code(), change)) == (400, "invalid_grant")
     shop = {"client_id": "shop", "client_secret": server.secrets["shop"]}
-    assert refusal(server.tokens(server.code(), shop)) == (400, "invalid_grant")
-    assert refusal(server.tokens(server.code(), {"client_id": "shop"})) == (401, "invalid_client")
+    assert error_of(server.tokens(server.code(), shop)) == (400, "invalid_grant")
+    assert error_of(server.tokens(server.code(), {"client_id": "shop"})) == (401, "invalid_client")
 
 
 @pytest.mark.parametrize(
@@ -301,9 +301,9 @@ def test_a_client_is_told_why_its_request_is_rejected(
 ) -> None:
     found = requests.get(server.login_url(**change), allow_redirects=False, timeout=10)
 
-    answer = answer_of(found)
-    assert (answer["error"], answer["state"]) == (error, "s+1")
-    assert answer["iss"] == server.metadata()["issuer"]
+    response = redirect_parameters(found)
+    assert (response["error"], response["state"]) == (error, "s+1")
+    assert response["iss"] == server.metadata()["issuer"]
     assert found.headers["location"].startswith(f"{PAGE}&error=")
 
 
@@ -338,7 +338,7 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
 
     # A password works only on the login page, and a client secret only on the other paths.
     form = {"grant_type": "client_credentials", "client_id": "ann", "client_secret": PASSWORD}
-    assert refusal(server.post("token", form)) == (401, "invalid_client")
+    assert error_of(server.post("token", form)) == (401, "invalid_client")
     assert attempt("billing", server.secrets["billing"]) == 403
 
     found = [attempt("Bob", f"<b>{number}") for number in range(FAILURE_BURST + 1)]
@@ -348,14 +348,14 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
     assert ("auth.wrong_secret account=billing" in log, "<b>" in log) == (True, False)
     form |= {"client_id": "bob"}
     limited = server.post("token", form)
-    assert refusal(limited) == (429, "temporarily_unavailable")
+    assert error_of(limited) == (429, "temporarily_unavailable")
     assert 0 < int(limited.headers["retry-after"]) <= FAILURE_INTERVAL
 
 
 def test_one_client_cannot_keep_others_from_logging_in() -> None:
     logins, release = application.OAuthApp(lambda: None), threading.Event()
 
-    def answer(request: oauth.OAuthRequest) -> RawResponse:
+    def response(request: oauth.OAuthRequest) -> RawResponse:
         release.wait(10.0)
         return RawResponse(200, {})
 
@@ -365,7 +365,7 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
 
         scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": []}
         request = Request({**scope, "client": (host, 1), "server": ("x", 80)}, receive)
-        return (await logins._respond(answer, request)).status_code
+        return (await logins._respond(response, request)).status_code
 
     async def main() -> list[int]:
         hosts = ["10.0.0.1"] * 100 + ["10.0.0.2"]
@@ -417,7 +417,7 @@ def test_errors_use_the_standard_error_codes(
     if form and path == "token":
         valid["grant_type"] = "client_credentials"
 
-    assert refusal(server.post(path, {**valid, **form})) == expected
+    assert error_of(server.post(path, {**valid, **form})) == expected
 
 
 def test_only_the_owner_of_a_token_can_introspect_or_revoke_it(server: Server) -> None:
@@ -427,10 +427,10 @@ def test_only_the_owner_of_a_token_can_introspect_or_revoke_it(server: Server) -
         found = server.post("introspect", {**billing, "token": token})
         assert found.json() == {"active": False}
         found = server.post("revoke", {**billing, "token": token})
-        assert refusal(found) == (400, "unauthorized_client")
+        assert error_of(found) == (400, "unauthorized_client")
         # Anyone can claim to be a public client.
         found = server.post("revoke", {"client_id": "console", "token": token})
-        assert refusal(found) == (400, "unauthorized_client")
+        assert error_of(found) == (400, "unauthorized_client")
     assert server.is_active(tokens["access_token"])
     # Revoking an already revoked token or an arbitrary string is not an error.
     for token in (tokens["refresh_token"], tokens["refresh_token"], "x"):

@@ -28,9 +28,9 @@ def test_the_console_is_small() -> None:
 
 
 def test_the_console_loads_nothing_from_other_hosts() -> None:
-    texts = [path.read_text(encoding="utf-8") for path in SERVED]
+    strings = [path.read_text(encoding="utf-8") for path in SERVED]
 
-    urls = {url for text in texts for url in re.findall(r"https?://[^'\" )]*", text)}
+    urls = {url for text in strings for url in re.findall(r"https?://[^'\" )]*", text)}
 
     assert urls == {  # These are XML namespaces, which browsers never fetch.
         "http://www.w3.org/1998/Math/MathML",
@@ -40,9 +40,9 @@ def test_the_console_loads_nothing_from_other_hosts() -> None:
 
 
 def test_vendored_libraries_are_unmodified() -> None:
-    note = (FOLDER / "vendor/README.md").read_text(encoding="utf-8")
+    diagnostic = (FOLDER / "vendor/README.md").read_text(encoding="utf-8")
 
-    checksums = dict(re.findall(r"(?m)^\| `(.+?)` .* `([0-9a-f]{64})` \|$", note))
+    checksums = dict(re.findall(r"(?m)^\| `(.+?)` .* `([0-9a-f]{64})` \|$", diagnostic))
 
     libraries = [path for path in SERVED if path.parent.name == "vendor"]
     assert checksums == {path.name: sha256(path.read_bytes()).hexdigest() for path in libraries}

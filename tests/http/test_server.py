@@ -38,8 +38,8 @@ def price(item: str) -> int:
 def get(url: str) -> tuple[int, Any]:
     """Return the status and JSON body of a response."""
     try:
-        with urllib.request.urlopen(url, timeout=5.0) as answer:
-            return answer.status, json.load(answer)
+        with urllib.request.urlopen(url, timeout=5.0) as response:
+            return response.status, json.load(response)
     except urllib.error.HTTPError as error:
         return error.code, json.load(error)
 
@@ -90,13 +90,13 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
     def ready(status: str, state: str) -> str:
         """Wait for a response with this status and a check in this state, and return its reason."""
 
-        def answer() -> Any:
+        def response() -> Any:
             given = client.get("/health/ready")
             assert given.status_code == (200 if given.json()["status"] == "pass" else 503)
             (check,) = given.json().get("checks", [{"state": "none"}])
             return (given.json(),) if check["state"] == state else None
 
-        (given,) = eventually(answer, f"the check is {state}")
+        (given,) = eventually(response, f"the check is {state}")
         assert given["status"] == status
         return str(given["reason"])
 
@@ -115,8 +115,8 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
     program("prometheus")
     process, url = node
     process.set("limits", 1)
-    with urllib.request.urlopen(f"{url}/metrics", timeout=5.0) as answer:
-        text = answer.read()
+    with urllib.request.urlopen(f"{url}/metrics", timeout=5.0) as response:
+        text = response.read()
     checked = subprocess.run(
         ["promtool", "check", "metrics"], input=text, capture_output=True, check=False
     )
@@ -138,8 +138,8 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
 
     def value_of(query: str) -> str:
         try:
-            with urllib.request.urlopen(f"http://{own}/api/v1/query?query={query}") as answer:
-                found = json.load(answer)["data"]["result"]
+            with urllib.request.urlopen(f"http://{own}/api/v1/query?query={query}") as response:
+                found = json.load(response)["data"]["result"]
         except urllib.error.URLError:  # Prometheus is still starting.
             return ""
         return str(found[0]["value"][1]) if found else ""

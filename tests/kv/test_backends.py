@@ -46,20 +46,20 @@ async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> No
     assert await others.get("k") == "one"
     assert await things.exists("k")
 
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as rejected:
         await things.put("k", 2, if_absent=True)
-    assert (refused.value.reason, refused.value.facts["version"]) == ("exists", first)
+    assert (rejected.value.reason, rejected.value.facts["version"]) == ("exists", first)
     second = await things.put("k", 2, if_version=first)
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as rejected:
         await things.put("k", 3, if_version=first)
-    assert (refused.value.reason, refused.value.facts["version"]) == ("version", second)
+    assert (rejected.value.reason, rejected.value.facts["version"]) == ("version", second)
     with pytest.raises(ConflictError):
         await things.delete("k", if_version=first)
     await things.delete("k", if_version=second)
     assert await things.get("k") is None
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as rejected:
         await things.put("k", 3, if_version=second)
-    assert refused.value.reason == "absent"
+    assert rejected.value.reason == "absent"
     await things.put("k", 3, if_absent=True)
     await things.delete("k")
     await things.delete("k")
@@ -153,12 +153,12 @@ def running(name: str) -> Iterator[int]:
     command = [*SERVERS[name], str(port)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
 
-    def answers() -> bool:
+    def is_responding() -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     try:
-        eventually(answers, f"{name} accepts connections")
+        eventually(is_responding, f"{name} accepts connections")
         yield port
     finally:
         process.terminate()

@@ -106,7 +106,7 @@ class Local:
 
     def kv(self) -> Kv:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
-        kernel = SimpleNamespace(access=Authorizer("", lambda refused: None), runtime=runtime)
+        kernel = SimpleNamespace(access=Authorizer("", lambda denial: None), runtime=runtime)
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
         return Kv(cast(Kernel, kernel), cast(StoreDriver, self), durable, DataLossMachine(), 5.0)
 
@@ -132,10 +132,10 @@ async def test_a_stored_value_of_another_type_is_reported_with_its_key() -> None
 
     with pytest.raises(
         RejectedError, match="bucket 'things', key 'ann': the stored value is not a valid Cart"
-    ) as refused:
+    ) as rejected:
         await local.bucket(Cart).get("ann")
 
-    assert refused.value.reason == "bad_request"
+    assert rejected.value.reason == "bad_request"
     assert await local.bucket(Cart).exists("ann")
 
 
@@ -210,26 +210,26 @@ async def test_every_supported_type_can_be_stored(type: Any, value: object) -> N
     assert await things.get("k") == value
 
 
-@pytest.mark.parametrize(("type", "value", "why"), UNFIT)
-async def test_a_value_of_the_wrong_type_is_rejected(type: Any, value: object, why: str) -> None:
+@pytest.mark.parametrize(("type", "value", "reason"), UNFIT)
+async def test_a_value_of_the_wrong_type_is_rejected(type: Any, value: object, reason: str) -> None:
     things = Local().bucket(type)
 
-    with pytest.raises(TypeError, match=re.escape(why)) as refused:
+    with pytest.raises(TypeError, match=re.escape(reason)) as rejected:
         await things.put("k", value)
     with pytest.raises(TypeError, match=r"^bucket 'things', key 'k': "):
         await things.update("k", lambda _: value, initial=None)
 
-    assert str(refused.value).startswith("bucket 'things', key 'k': ")
+    assert str(rejected.value).startswith("bucket 'things', key 'k': ")
     assert not await things.exists("k")
 
 
 async def test_a_value_that_is_too_long_is_rejected() -> None:
     things = Local().bucket(bytes)
 
-    with pytest.raises(LimitError, match="bucket 'things', key 'k': the value is") as refused:
+    with pytest.raises(LimitError, match="bucket 'things', key 'k': the value is") as rejected:
         await things.put("k", bytes(limits.KV_VALUE_MAX))
 
-    assert refused.value.reason == "size"
+    assert rejected.value.reason == "size"
     await things.put("k", bytes(limits.KV_VALUE_MAX - 5))
 
 
@@ -247,9 +247,9 @@ async def test_without_a_ring_operations_fail_for_lack_of_a_quorum() -> None:
     things = Local(formed=False).bucket()
 
     for attempt in (things.get("k"), things.put("k", 1), things.put("k", 1, if_absent=True)):
-        with pytest.raises(NoQuorumError, match="hasn't formed yet") as refused:
+        with pytest.raises(NoQuorumError, match="hasn't formed yet") as rejected:
             await attempt
-        assert refused.value.reason == "replicas"
+        assert rejected.value.reason == "replicas"
 
 
 # All combinations of options.
@@ -280,15 +280,15 @@ async def test_all_combinations_of_options_work(stored: str | None) -> None:
                 known = Version(0)
             local.now += 0.01
             options: dict[str, Any] = {"ttl": ttl, "if_absent": if_absent, "consistency": level}
-            wanted: int | None = None
+            expected_version: int | None = None
             if if_version is not None:
-                wanted = {"none": 0, "known": known, "other": older}[if_version]
-                options["if_version"] = wanted
+                expected_version = {"none": 0, "known": known, "other": older}[if_version]
+                options["if_version"] = expected_version
             if repeat is not None:
                 newest = local.core.stamps.next(local.now) << 64
                 options["version"] = newest if repeat == "newer" else older - 1
 
-            expected = expect(if_absent, wanted, known, level, repeat)
+            expected = expect(if_absent, expected_version, known, level, repeat)
             try:
                 version = await things.put("k", 2, **options)
             except (TypeError, ConflictError) as error:
@@ -311,12 +311,12 @@ async def test_all_combinations_of_options_work(stored: str | None) -> None:
 
 
 def expect(
-    if_absent: bool, wanted: int | None, known: int, level: str | None, repeat: str | None
+    if_absent: bool, expected_version: int | None, known: int, level: str | None, repeat: str | None
 ) -> str:
     """Return the reason that a put is rejected, or "" if it succeeds."""
-    if if_absent and wanted:
+    if if_absent and expected_version:
         return "contradiction"
-    condition = 0 if if_absent else wanted
+    condition = 0 if if_absent else expected_version
     if condition is None:
         return ""
     if repeat is not None or level == "one":
@@ -387,9 +387,9 @@ async def test_a_full_store_rejects_growth_but_accepts_deletes() -> None:
     await things.put("a", bytes(1000))
     await things.put("b", bytes(1000))
 
-    with pytest.raises(LimitError) as refused:
+    with pytest.raises(LimitError) as rejected:
         await things.put("c", bytes(1000))
-    assert refused.value.reason == "quota"
+    assert rejected.value.reason == "quota"
     await things.put("a", bytes(900))
     await things.delete("b")
     await things.put("c", bytes(1000))

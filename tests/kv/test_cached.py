@@ -99,9 +99,9 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
         cluster.start_soon(lambda: ask_one(0, "Lima"))
         await cluster.sleep(0.5)
         cluster.crash(0)
-        begun = cluster.now
+        started_at = cluster.now
         assert await cluster[1].call(GET, "Lima", node=cluster[1].name, timeout=20.0)
-        assert cluster.now - begun < 8.0
+        assert cluster.now - started_at < 8.0
 
     async def ask_one(number: int, city: str) -> None:
         with pytest.raises(microos.MicroosError):
@@ -148,9 +148,9 @@ def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
                 await cluster.sleep(0.0005)
             for step in range(40):
                 nursery.start_soon(ask, f"Oslo {step}", 30.0)
-            begun = cluster.now
+            started_at = cluster.now
         assert "" not in found[40:]
-        assert cluster.now - begun < 5.0
+        assert cluster.now - started_at < 5.0
 
     async def crash() -> None:
         await cluster.sleep(0.05)
@@ -223,11 +223,11 @@ def test_callers_do_not_queue_behind_loads_that_store_nothing(
     async def scenario(_: Cluster) -> None:
         await ready(cluster)
         for outcome, limit in (("raises", 2.5), ("large", 2.5), ("slow", 11.5)):
-            begun = cluster.now
+            started_at = cluster.now
             async with trio.open_nursery() as nursery:
                 for _number in range(6):
                     nursery.start_soon(lambda o: cluster[0].call(GET, o, timeout=60.0), outcome)
-            assert cluster.now - begun < limit
+            assert cluster.now - started_at < limit
 
     cluster = Cluster(1, seed=7, services=services)
     cluster.run(scenario)

@@ -95,16 +95,16 @@ def test_an_exception_while_sending_fails_only_one_request(monkeypatch: pytest.M
             with suppress(MicroosError):
                 await things.put(f"k{value}", value, timeout=1.0)
 
-        begun = cluster.now
+        started_at = cluster.now
         async with trio.open_nursery() as nursery:
             for value in range(50):
                 nursery.start_soon(put, value)
                 await cluster.sleep(0.003)
-        assert cluster.now - begun < 1.3
+        assert cluster.now - started_at < 1.3
         monkeypatch.setattr(kernel.calls, "post", post)
 
         assert cluster[0].statistics().counters["internal_errors"] == number // 5 > 5
-        assert any(isinstance(note.what, InternalError) for note in cluster.notes)
+        assert any(isinstance(diagnostic.what, InternalError) for diagnostic in cluster.notes)
         for value in range(50):
             await things.put(f"k{value}", value)
             assert await things.get(f"k{value}") == value
@@ -266,9 +266,9 @@ def test_a_write_on_a_leaving_node_is_not_lost() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
             await cluster.sleep(0.5)
-            begun = cluster.now
+            started_at = cluster.now
             await cluster[2].leave()
-            assert cluster.now - begun < 10.0
+            assert cluster.now - started_at < 10.0
             nursery.cancel_scope.cancel()
         cluster.departed[cluster[2].id] = None
         cluster.machines[2].stop.set()
@@ -283,7 +283,7 @@ def test_a_write_on_a_leaving_node_is_not_lost() -> None:
 def test_concurrent_operations_are_batched_and_large_values_are_sent_separately() -> None:
     small = {f"small {number}": b"." for number in range(200)}
     large = {f"large {number}": bytes(600_000) for number in range(20)}
-    wanted = small | large
+    expected = small | large
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -294,7 +294,7 @@ def test_concurrent_operations_are_batched_and_large_values_are_sent_separately(
         got: dict[str, bytes | None] = {}
 
         async def put(key: str) -> None:
-            await things.put(key, wanted[key], timeout=20.0)
+            await things.put(key, expected[key], timeout=20.0)
 
         async def get(key: str) -> None:
             got[key] = await things.get(key, timeout=20.0)
@@ -307,21 +307,21 @@ def test_concurrent_operations_are_batched_and_large_values_are_sent_separately(
                         nursery.start_soon(attempt, key)
                 if keys is small:
                     assert 0 < frames["n0", "rpc"] < len(small) // 4, frames
-        assert got == wanted
+        assert got == expected
 
         cluster.crash(1)
         cluster.crash(2)
-        refused: list[str] = []
+        rejected: list[str] = []
 
         async def fail(key: str) -> None:
             with pytest.raises(NoQuorumError, match=r"(dead|not responding): n[12]\b"):
                 await things.get(key, timeout=1.0)
-            refused.append(key)
+            rejected.append(key)
 
         async with trio.open_nursery() as nursery:
             for key in small:
                 nursery.start_soon(fail, key)
-        assert len(refused) == len(small)
+        assert len(rejected) == len(small)
         assert cluster[0].kv.statistics().in_flight == 0
         owed = driver(cluster, 0).core._outstanding.values()
         await cluster.wait_until(

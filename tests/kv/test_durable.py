@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._cluster.diagnostics import InMemoryDataDropped
 from microos.kv._bucket import Bucket
 from tests.acceptance.test_client import start_client
-from tests.kv.test_handover import noted
+from tests.kv.test_handover import reported
 from tests.sim.scenario import Cluster, run_cluster
 from tests.sim.workloads.node_durable import KEYS, DurableHistory
 
@@ -75,13 +75,13 @@ def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        notes = cluster[0].kv.bucket("notes", str, durable=True)
-        await notes.put("early", secret)
+        diagnostics = cluster[0].kv.bucket("notes", str, durable=True)
+        await diagnostics.put("early", secret)
         packets = cluster.capture()
         cluster.start(5)
         await start_client(cluster, 4)
         await cluster.wait_until(lambda: cluster[5].statistics().role == "observer", 30.0)
-        await notes.put("late", secret)
+        await diagnostics.put("late", secret)
         await cluster.sleep(3.0)
 
         assert {p.receiver for p in packets if secret.encode() in p.data} <= {
@@ -283,7 +283,7 @@ def test_the_last_node_warns_if_it_drops_restored_buckets(has_data_dir: bool) ->
         await cluster[0].restore(backups[0])
         await cluster.stop(0)
 
-        dropped = [note.feature for note in noted(cluster, InMemoryDataDropped)]
+        dropped = [diagnostic.feature for diagnostic in reported(cluster, InMemoryDataDropped)]
         assert dropped == ([] if has_data_dir else ["durable buckets"])
 
     run_cluster(original, 1)

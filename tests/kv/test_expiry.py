@@ -50,13 +50,13 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
                 if ring.current(slot_of(seed_of(name), key.encode()))[0].node_id != cluster[late].id
             ]
             cluster.pause(late, pause)
-            begun = cluster.now
+            started_at = cluster.now
             for key in keys:
                 await write(bucket, key, 2.0)
             written = cluster.now
-            await cluster.sleep(begun + 1.8 - written)
+            await cluster.sleep(started_at + 1.8 - written)
             assert len(await bucket.get_many(keys, consistency="one")) == len(keys) > 0
-            await cluster.sleep(max(written + 2.02, begun + pause + 0.02) - cluster.now)
+            await cluster.sleep(max(written + 2.02, started_at + pause + 0.02) - cluster.now)
             assert await visible(cluster, name, keys) == 0
 
     Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)

@@ -41,7 +41,7 @@ class FakeKernel:
             self.state = apply(self.state, command, Revision(number)).state
         self.states = {A: MemberState.ALIVE, B: MemberState.SUSPECT, C: MemberState.DEAD}
         self.submitted: list[tuple[int, object, float]] = []
-        self.answer: object = RingCommandResult(Revision(3), 2, 1)
+        self.result: object = RingCommandResult(Revision(3), 2, 1)
 
     def all(self) -> tuple[GossipMember, ...]:
         return tuple(
@@ -71,7 +71,7 @@ class FakeKernel:
         self, machine: int, command: bytes, *, timeout: float, **options: Any
     ) -> bytes:
         self.submitted.append((machine, decode_command(command), timeout))
-        return encode(self.answer)
+        return encode(self.result)
 
 
 def member(node_id: NodeId, boot: int) -> RingMember:
@@ -125,7 +125,7 @@ async def test_a_node_without_slots_is_rejected() -> None:
 
 async def test_a_rejection_by_the_ring_is_raised() -> None:
     kernel = FakeKernel()
-    kernel.answer = CommandRejected("ConflictError", "version", "look again")
+    kernel.result = CommandRejected("ConflictError", "version", "look again")
 
     with pytest.raises(ConflictError, match="look again"):
         await kv_on(kernel).force_remove("c")

@@ -46,8 +46,8 @@ async def read(cluster: Cluster, values: dict[str, bytes]) -> dict[str, bytes]:
     return await cluster.nodes[-1].kv.bucket("things", bytes).get_many(list(values), timeout=30.0)
 
 
-def noted(cluster: Cluster, kind: type) -> list[Any]:
-    return [note.what for note in cluster.notes if isinstance(note.what, kind)]
+def reported(cluster: Cluster, kind: type) -> list[Any]:
+    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
@@ -68,8 +68,8 @@ def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_me
     settings = SLOW.replace(shutdown={"stall_timeout": 6.0})
     cluster = run_cluster(scenario, 6, first=0, settings=settings)
 
-    assert max(note.seconds for note in noted(cluster, NodeDraining)) > 15.0
-    assert not noted(cluster, HandoverIncomplete) + noted(cluster, InMemoryDataDropped)
+    assert max(diagnostic.seconds for diagnostic in reported(cluster, NodeDraining)) > 15.0
+    assert not reported(cluster, HandoverIncomplete) + reported(cluster, InMemoryDataDropped)
 
 
 def test_small_slots_move_concurrently() -> None:
@@ -170,7 +170,7 @@ def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_ove
     small = settings.replace(kv={"memory": 1024 * 1024})
     cluster = run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
 
-    (incomplete,) = noted(cluster, HandoverIncomplete)
+    (incomplete,) = reported(cluster, HandoverIncomplete)
     assert incomplete.reason.endswith("no progress for 8 s: kv.memory is exhausted on n1")
 
 
@@ -187,7 +187,7 @@ def test_one_node_without_room_does_not_hold_up_the_others() -> None:
 
     cluster = run_cluster(scenario, 4, first=3, settings=Settings.lan())
 
-    assert not noted(cluster, HandoverIncomplete)
+    assert not reported(cluster, HandoverIncomplete)
 
 
 def test_a_store_at_its_memory_limit_survives_a_rolling_restart() -> None:
@@ -221,7 +221,7 @@ def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_clus
 
     cluster = run_cluster(scenario, 3, settings=SLOW)
 
-    (incomplete,) = noted(cluster, HandoverIncomplete)
+    (incomplete,) = reported(cluster, HandoverIncomplete)
     assert incomplete.at_risk == "4 keys in 1024 slots"
     assert "no progress for 30 s" in incomplete.reason
 
@@ -237,5 +237,5 @@ def test_stopping_the_whole_cluster_warns_about_the_keys_and_does_not_wait(toget
 
     cluster = run_cluster(scenario, 5, seeds=5, settings=SLOW)
 
-    assert noted(cluster, InMemoryDataDropped)
-    assert not noted(cluster, HandoverIncomplete)
+    assert reported(cluster, InMemoryDataDropped)
+    assert not reported(cluster, HandoverIncomplete)

@@ -67,9 +67,9 @@ async def test_store_operations_are_fast() -> None:
     async def median(work: Callable[[], Awaitable[object]]) -> float:
         times = []
         for _ in range(200):
-            begun = time.perf_counter()
+            started_at = time.perf_counter()
             await work()
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - started_at)
         return statistics.median(times)
 
     async with AsyncExitStack() as stack:
@@ -90,11 +90,11 @@ async def test_store_operations_are_fast() -> None:
             for number in range(10):
                 await things.put(f"{first} {number}", number)
 
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         async with trio.open_nursery() as nursery:
             for first in range(64):
                 nursery.start_soon(put_some, first)
-        rate = 64 * 10 / (time.perf_counter() - begun)
+        rate = 64 * 10 / (time.perf_counter() - started_at)
 
     print(
         f"local hit {hit * 1e6:.0f} us of 100 us; put at a quorum {remote * 1e3:.2f} ms of 5 ms; "

@@ -45,7 +45,7 @@ def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> No
 
     cluster = run_cluster(scenario, seed=700 + seed)
 
-    assert not any(isinstance(note.what, ReplicasLost) for note in cluster.notes)
+    assert not any(isinstance(diagnostic.what, ReplicasLost) for diagnostic in cluster.notes)
 
 
 def test_store_continues_after_two_nodes_restart_without_their_disks() -> None:
@@ -140,10 +140,15 @@ def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
         for node in cluster.nodes:
             await node.kv._wait_ready()
 
-        notes = [
+        diagnostics = [
             n.what for n in cluster.notes if isinstance(n.what, ReplicasLost | OwnersDecommissioned)
         ]
-        assert {type(note) for note in notes} == {ReplicasLost, OwnersDecommissioned}
-        assert {line.level for note in notes if (line := record_of("ring", note))} == levels
+        assert {type(diagnostic) for diagnostic in diagnostics} == {
+            ReplicasLost,
+            OwnersDecommissioned,
+        }
+        assert {
+            line.level for diagnostic in diagnostics if (line := record_of("ring", diagnostic))
+        } == levels
 
     run_cluster(scenario, 3, seed=1)

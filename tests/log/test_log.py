@@ -210,9 +210,9 @@ def test_an_output_that_fails_does_not_stop_the_others(
         log.get("shop").info("order placed", number=number)
     flush()
 
-    shown = capfd.readouterr().err
-    assert shown.count("order placed") == 3
-    assert shown.count("cannot write the log to /dev/full: ") == 1
+    displayed = capfd.readouterr().err
+    assert displayed.count("order placed") == 3
+    assert displayed.count("cannot write the log to /dev/full: ") == 1
 
 
 def test_rotation_keeps_every_line(restored: None, tmp_path: Path) -> None:
@@ -342,9 +342,9 @@ def test_a_noisy_call_site_is_rate_limited(
         """Return the lines that one call site writes in a burst, and clear the list."""
         for _ in range(count):
             logger.error("no stock")
-        texts = [str(record.msg) for record in records]
+        strings = [str(record.msg) for record in records]
         records.clear()
-        return texts
+        return strings
 
     assert write(5000) == ["no stock"] * 200
     logger.error("another place")
@@ -523,10 +523,10 @@ def test_a_deleted_directory_loses_lines_but_never_writes_to_another_file(
     restored: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
-    folder = tmp_path / "logs"
-    log.setup(console=False, file=folder / "shop.json")
-    (folder / "shop.json").unlink()
-    folder.rmdir()
+    directory = tmp_path / "logs"
+    log.setup(console=False, file=directory / "shop.json")
+    (directory / "shop.json").unlink()
+    directory.rmdir()
     log.get("shop").info("lost")
     while output._handler is not None and output._handler.outputs[0].sender.dropped == 0:
         pass
@@ -534,11 +534,11 @@ def test_a_deleted_directory_loses_lines_but_never_writes_to_another_file(
         log.get("shop").info("lost as well")
         while output._handler is not None and output._handler.outputs[0].sender.dropped == 1:
             pass
-        folder.mkdir()
+        directory.mkdir()
         log.get("shop").info("written")
         flush()
     assert (tmp_path / "other").read_bytes() == b""
-    lines = (folder / "shop.json").read_text().splitlines()
+    lines = (directory / "shop.json").read_text().splitlines()
     assert [json.loads(line)["message"] for line in lines] == [
         "log lines were dropped",
         "written",

@@ -62,8 +62,8 @@ def test_all_nodes_are_queried_and_lines_are_sorted(tmp_path: Path) -> None:
                 with pytest.raises(ValueError, match="unknown level 'verbose'"):
                     read(level="verbose")
                 # A node that wasn't involved returns the same result.
-                answer = nodes.all[0].ask("logs", text="order of ann")
-                assert [line["node"] for line in answer["lines"]] == [node.name]
+                response = nodes.all[0].ask("logs", text="order of ann")
+                assert [line["node"] for line in response["lines"]] == [node.name]
             finally:
                 output.uninstall()
 

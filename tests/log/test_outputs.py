@@ -45,8 +45,8 @@ def test_every_output_has_all_lines_or_reports_how_many_were_dropped(
     path = tmp_path / "log"
     output = LogOutput(EcsFormatter({}), open_output(path))
 
-    def write(*texts: str) -> None:
-        for text in texts:
+    def write(*strings: str) -> None:
+        for text in strings:
             output.sender.send_now(logging.LogRecord("shop", logging.INFO, "", 0, text, (), None))
 
     write("a", "two\nlines")

@@ -158,8 +158,8 @@ def test_every_daemon_ends_with_all_totals(registry: Registry, daemons: list[Dae
             took.observe(chance.expovariate(1.0))
         eventually(lambda: first.read()["orders.shop-1"], "it is sent at intervals")
 
-    wanted = {f"orders.shop-{number}": 30 for number in range(100)} | {"took": 3000}
-    assert first.read() == second.read() == wanted
+    expected = {f"orders.shop-{number}": 30 for number in range(100)} | {"took": 3000}
+    assert first.read() == second.read() == expected
 
 
 def test_an_unavailable_daemon_gets_everything_later(

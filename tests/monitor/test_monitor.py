@@ -53,16 +53,16 @@ class Shop(Work):
     async def set(self, cluster: Cluster, faults: dict[int, str]) -> None:
         """Change the faults, and wait until all checks have run."""
         self.faults = faults
-        wanted = {machine: faults.get(machine, "") for machine in self.machines}
-        await cluster.wait_until(lambda: self.last == wanted, 1.2, "all checks have run")
+        expected = {machine: faults.get(machine, "") for machine in self.machines}
+        await cluster.wait_until(lambda: self.last == expected, 1.2, "all checks have run")
 
     async def wait_until_health_is_known(self, cluster: Cluster) -> None:
         """Wait up to one gossip round plus a second for all nodes to learn which machines are
         failing.
         """
-        wanted = {f"n{m}": "critical" if m in self.faults else "passing" for m in self.machines}
+        expected = {f"n{m}": "critical" if m in self.faults else "passing" for m in self.machines}
         await cluster.wait_until(
-            lambda: all(health(node) == wanted for node in cluster.nodes),
+            lambda: all(health(node) == expected for node in cluster.nodes),
             cluster.bounds.G + 1.0,
             "all nodes know the health",
         )
@@ -209,7 +209,7 @@ def test_check_results_become_states_diagnostics_and_log_events() -> None:
     ]
     states = ["passing", "warning", "warning", "warning", "warning", "passing", "warning"]
     assert [state for state, _ in found["shared"]] == states
-    events = [note.what for note in cluster.notes if note.source == "monitor"]
+    events = [diagnostic.what for diagnostic in cluster.notes if diagnostic.source == "monitor"]
     assert [event for event in events if getattr(event, "check", "") == "shop.patient"] == [
         CheckFailed("shop.patient", "critical", "OSError"),
         CheckFailed("shop.patient", "warning", "slow"),
@@ -227,9 +227,9 @@ def test_a_removed_check_disappears_from_all_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def is_known(state: str, *machines: int) -> None:
             await cluster.ready()
-            wanted = {"n0": "passing", "n1": state, "n2": "passing"}
+            expected = {"n0": "passing", "n1": state, "n2": "passing"}
             await cluster.wait_until(
-                lambda: all(health(node) == wanted for node in cluster.nodes), 5.0, state
+                lambda: all(health(node) == expected for node in cluster.nodes), 5.0, state
             )
             for node in cluster.nodes:
                 checks = (await node.monitor.checks()).checks
@@ -308,17 +308,17 @@ def test_every_node_reports_the_same_health() -> None:
         await shop.set(cluster, {1: "slow", 2: "no connection"})
         await cluster.sleep(cluster.bounds.G + 1.0)
 
-        answers = []
+        responses = []
         for node in cluster.nodes:
             checks = await node.monitor.checks(service="work")
             usage = await node.monitor.statistics()
             calls = {each.node: sum(h.count for h in each.handlers) for each in usage.nodes}
             states = [(check.node, check.state, check.note) for check in checks.checks]
-            answers.append((node.monitor.services(), node.monitor.nodes(), states, calls))
+            responses.append((node.monitor.services(), node.monitor.nodes(), states, calls))
             assert checks.missing == usage.missing == ()
-        assert all(answer == answers[0] for answer in answers)
+        assert all(response == responses[0] for response in responses)
 
-        (_, service), nodes, states, calls = answers[0]
+        (_, service), nodes, states, calls = responses[0]
         assert (service.service, service.health) == ("work", "critical")
         assert (service.passing, service.warning, service.critical) == (1, 1, 1)
         assert [(node.name, node.state) for node in nodes] == [(f"n{n}", "ready") for n in range(5)]

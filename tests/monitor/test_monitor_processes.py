@@ -60,9 +60,9 @@ def test_calls_avoid_an_instance_while_a_check_fails() -> None:
                 ("n2", "no disk"),
             ]
             failing.update(database="", disk="")
-            answered = await callees(set())
-            while answered < {"n0", "n1", "n2"}:
-                answered.add(await nodes[0].call(where))
+            responded = await callees(set())
+            while responded < {"n0", "n1", "n2"}:
+                responded.add(await nodes[0].call(where))
 
     asyncio.run(main())
 

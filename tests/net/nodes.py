@@ -43,8 +43,8 @@ class Node:
         self.label = label
         self.address = Address("127.0.0.1", 0)
         self.frames: list[tuple[Channel, NodeId, BootId, bytes]] = []
-        self.notes: list[LinkDiagnostic] = []
-        self.refuse = ""
+        self.diagnostics: list[LinkDiagnostic] = []
+        self.rejection_reason = ""
         self.on_frame: Callable[[bytes], None] = lambda body: None
         self.on_control: Callable[[ByteStream], Awaitable[None]] | None = None
         self.errors: list[str] = []
@@ -60,10 +60,10 @@ class Node:
             address_of=sim.addresses.get,
             on_frame=self._frame,
             on_calls=self._calls,
-            on_diagnostic=self.notes.append,
+            on_diagnostic=self.diagnostics.append,
             on_error=self._on_error,
             on_control=self._control,
-            admit=lambda hello, key: self.refuse,
+            admit=lambda hello, key: self.rejection_reason,
             tls_factory=None if keyring is None else self.tls(keyring),
         )
 
@@ -133,15 +133,19 @@ class Node:
 
     @property
     def ups(self) -> list[LinkUp]:
-        return [note for note in self.notes if isinstance(note, LinkUp)]
+        return [diagnostic for diagnostic in self.diagnostics if isinstance(diagnostic, LinkUp)]
 
     @property
     def losses(self) -> list[LinkLost]:
-        return [note for note in self.notes if isinstance(note, LinkLost)]
+        return [diagnostic for diagnostic in self.diagnostics if isinstance(diagnostic, LinkLost)]
 
     @property
     def foreign(self) -> list[str]:
-        return [note.what for note in self.notes if isinstance(note, ForeignTraffic)]
+        return [
+            diagnostic.what
+            for diagnostic in self.diagnostics
+            if isinstance(diagnostic, ForeignTraffic)
+        ]
 
 
 class Simulation:

@@ -91,5 +91,5 @@ async def test_descriptor_exhaustion_is_reported_once_and_is_temporary(
 
     assert trio.current_time() >= 3 * ACCEPT_BACKOFF
     assert node.count("crowded") == len(silent)
-    assert [type(note) for note in node.notes].count(FilesExhausted) == 1
+    assert [type(diagnostic) for diagnostic in node.diagnostics].count(FilesExhausted) == 1
     assert node.count("refused") == 5

@@ -120,7 +120,7 @@ async def test_port_scan_is_not_reported(sim: Simulation, autojump_clock: MockCl
     await stream.aclose()
     await until(lambda: node.count("silent") == 1)
 
-    assert node.notes == []
+    assert node.diagnostics == []
 
 
 async def test_http_client_receives_an_explanation(
@@ -161,9 +161,9 @@ async def test_a_process_with_the_same_id_gets_a_hello_and_no_link(
 
     stream = await outsider(sim, node, PREFACE + link_frame(same) + link_frame(UseLink()))
 
-    answer = PREFACE + link_frame(node.hello()) + link_frame(Bye("self"))
-    assert await read_all(stream) == answer
-    assert node.notes == [DuplicateNodeId(same.address, is_older=False)]
+    response = PREFACE + link_frame(node.hello()) + link_frame(Bye("self"))
+    assert await read_all(stream) == response
+    assert node.diagnostics == [DuplicateNodeId(same.address, is_older=False)]
 
 
 @pytest.mark.parametrize(
@@ -300,8 +300,8 @@ def test_node_survives_any_input(chunks: list[bytes], opens_link: bool, size: in
 @pytest.mark.parametrize(
     ("data", "condition"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", lambda answer: answer == wire.HTTP_RESPONSE),
-        (b"\x16\x03\x01\x02\x00\x01", lambda answer: answer == b""),
+        (b"GET / HTTP/1.1\r\n\r\n", lambda response: response == wire.HTTP_RESPONSE),
+        (b"\x16\x03\x01\x02\x00\x01", lambda response: response == b""),
     ],
 )
 async def test_foreign_data_over_real_sockets(

@@ -46,8 +46,8 @@ async def test_send_dials_and_delivers(sim: Simulation, autojump_clock: MockCloc
     await until(lambda: bool(b.frames))
 
     assert b.frames == [(Channel.RAFT, a.node, a.boot, b"vote")]
-    assert a.notes == [LinkUp(b.node, b.boot, b.address, inbound=False)]
-    assert b.notes == [LinkUp(a.node, a.boot, a.address, inbound=True)]
+    assert a.diagnostics == [LinkUp(b.node, b.boot, b.address, inbound=False)]
+    assert b.diagnostics == [LinkUp(a.node, a.boot, a.address, inbound=True)]
 
 
 async def test_link_carries_frames_in_both_directions(
@@ -189,15 +189,15 @@ async def test_failed_dial_is_reported_and_backs_off(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     a = await sim.node("a", 1)
-    gone = sim.addresses[NodeId("b")] = Address("127.0.0.1", 9)
+    closed_port = sim.addresses[NodeId("b")] = Address("127.0.0.1", 9)
 
     sent = []
     for _ in range(600):
         sent.append(a.links.send(NodeId("b"), Channel.RAFT, b"x"))
         await trio.sleep(0.1)
 
-    failures = [note for note in a.notes if isinstance(note, DialFailed)]
-    assert failures[0] == DialFailed(NodeId("b"), gone, "refused")
+    failures = [diagnostic for diagnostic in a.diagnostics if isinstance(diagnostic, DialFailed)]
+    assert failures[0] == DialFailed(NodeId("b"), closed_port, "refused")
     assert 14 <= len(failures) == sum(sent) <= 24  # 0.05·2ⁿ up to 5 s, in 60 s.
 
 
@@ -207,7 +207,7 @@ async def test_new_address_is_dialed_without_backoff(
     a = await sim.node("a", 1)
     sim.addresses[NodeId("b")] = Address("127.0.0.1", 9)
     a.links.send(NodeId("b"), Channel.RAFT, b"lost")
-    await until(lambda: len(a.notes) == 1)
+    await until(lambda: len(a.diagnostics) == 1)
 
     b = await sim.node("b", 2)
 
@@ -220,7 +220,7 @@ async def test_forgive_resets_the_backoff(sim: Simulation, autojump_clock: MockC
     b = NodeId("b")
     sim.addresses[b] = Address("127.0.0.1", 9)
     a.links.send(b, Channel.RAFT, b"lost")
-    await until(lambda: bool(a.notes))
+    await until(lambda: bool(a.diagnostics))
     assert not a.links.send(b, Channel.RAFT, b"too soon")
 
     a.links.reset_backoff(b)
@@ -235,7 +235,7 @@ async def test_dial_into_a_partition_times_out(sim: Simulation, autojump_clock: 
     a.send(b)
     await trio.sleep(DIAL_TIMEOUT + LATENCY)
 
-    assert a.notes == [DialFailed(b.node, b.address, "timeout")]
+    assert a.diagnostics == [DialFailed(b.node, b.address, "timeout")]
 
 
 # Dialing.
@@ -282,7 +282,7 @@ async def test_dial_reports_an_unexpected_node(sim: Simulation, autojump_clock: 
     result = await a.links.dial(b.address, NodeId("c"), 1.0)
 
     assert (result.outcome, result.node_id) == ("rejected:other", b.node)
-    assert a.notes == b.notes == []
+    assert a.diagnostics == b.diagnostics == []
 
 
 async def test_dial_to_itself_is_rejected(sim: Simulation, autojump_clock: MockClock) -> None:
@@ -291,17 +291,17 @@ async def test_dial_to_itself_is_rejected(sim: Simulation, autojump_clock: MockC
     result = await a.links.dial(a.address, None, 1.0)
 
     assert result.outcome == "rejected:self"
-    assert a.notes == []
+    assert a.diagnostics == []
 
 
 async def test_rejected_dial_reports_the_reason(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await sim.node("a", 1), await sim.node("b", 2)
-    b.refuse = "name"
+    b.rejection_reason = "name"
 
     result = await a.links.dial(b.address, None, 1.0)
 
     assert result.outcome == "rejected:name"
-    assert a.notes == b.notes == []
+    assert a.diagnostics == b.diagnostics == []
     assert b.count("rejected") == 1
 
 
@@ -366,8 +366,8 @@ async def test_no_frame_is_lost_if_both_dial(sim: Simulation, autojump_clock: Mo
         await trio.sleep(LATENCY / 20)
     await trio.sleep(3.0)
 
-    wanted = sorted(b"%d" % n for n in range(200))
-    assert sorted(a.bodies) == sorted(b.bodies) == wanted
+    expected = sorted(b"%d" % n for n in range(200))
+    assert sorted(a.bodies) == sorted(b.bodies) == expected
 
 
 async def test_restarted_node_replaces_its_old_link(
@@ -383,7 +383,7 @@ async def test_restarted_node_replaces_its_old_link(
 
     assert a.losses == [LinkLost(b.node, b.boot, clean=False)]
     assert [up.boot for up in a.ups] == [b.boot, restarted.boot]
-    assert a.notes.index(a.losses[0]) < a.notes.index(a.ups[1])
+    assert a.diagnostics.index(a.losses[0]) < a.diagnostics.index(a.ups[1])
     a.send(restarted, b"welcome")
     await until(lambda: restarted.bodies == [b"welcome"])
 
@@ -497,10 +497,10 @@ async def test_close_is_clean_on_both_sides(sim: Simulation, autojump_clock: Moc
 async def test_invalid_frame_closes_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
 
-    def refuse(body: bytes) -> None:
+    def reject(body: bytes) -> None:
         raise RemoteProtocolError("expected a vote, found nonsense")
 
-    b.on_frame = refuse
+    b.on_frame = reject
     a.send(b, b"nonsense")
     await until(lambda: bool(a.losses))
 

@@ -23,22 +23,22 @@ ADDRESS = "127.0.0.1:7946"
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """A directory whose path is short enough for Unix sockets."""
-    with TemporaryDirectory(prefix="microos-") as folder:
-        yield Path(folder)
+    with TemporaryDirectory(prefix="microos-") as directory:
+        yield Path(directory)
 
 
 @pytest.fixture(autouse=True)
-def runtime(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def runtime(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A per-test directory for sockets."""
     monkeypatch.delenv("XDG_RUNTIME_DIR")
-    monkeypatch.setenv("TMPDIR", str(folder))
-    return folder / f"microos-{os.geteuid()}"
+    monkeypatch.setenv("TMPDIR", str(directory))
+    return directory / f"microos-{os.geteuid()}"
 
 
-def test_the_socket_is_in_the_data_directory_and_is_found(folder: Path, runtime: Path) -> None:
-    data = folder / "data"
+def test_the_socket_is_in_the_data_directory_and_is_found(directory: Path, runtime: Path) -> None:
+    data = directory / "data"
     data.mkdir()
     # Leave the socket file behind, as a killed process would.
     LocalSocket("shop", ADDRESS, data).socket.close()
@@ -58,9 +58,9 @@ def test_the_socket_is_in_the_data_directory_and_is_found(folder: Path, runtime:
 
 
 def test_the_node_of_the_current_project_is_preferred(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directories = [folder / project / "data" for project in ("blog", "shop")]
+    directories = [directory / project / "data" for project in ("blog", "shop")]
     nodes = []
     for port, data in enumerate(directories, start=40000):
         data.mkdir(parents=True)
@@ -76,8 +76,8 @@ def test_the_node_of_the_current_project_is_preferred(
         node.socket.close()
 
 
-def test_a_long_data_directory_does_not_prevent_the_socket(folder: Path, runtime: Path) -> None:
-    data = folder / ("x" * 120)
+def test_a_long_data_directory_does_not_prevent_the_socket(directory: Path, runtime: Path) -> None:
+    data = directory / ("x" * 120)
     data.mkdir()
 
     ours = LocalSocket("shop", ADDRESS, data)
@@ -111,7 +111,7 @@ async def test_processes_of_other_users_are_rejected(monkeypatch: pytest.MonkeyP
 
 
 async def test_a_node_with_a_secret_serves_its_own_user_without_it(
-    monkeypatch: pytest.MonkeyPatch, folder: Path
+    monkeypatch: pytest.MonkeyPatch, directory: Path
 ) -> None:
     def ask(node: str) -> int:
         with ControlClient(node, cluster="local", timeout=20.0) as client:
@@ -121,10 +121,10 @@ async def test_a_node_with_a_secret_serves_its_own_user_without_it(
         for node in ("", str(address), str(sockets("local")[0])):
             assert await trio.to_thread.run_sync(ask, node) == 2
         # Another user has different directories.
-        monkeypatch.setenv("TMPDIR", str(folder / "other"))
+        monkeypatch.setenv("TMPDIR", str(directory / "other"))
         with pytest.raises(UnauthorizedError, match="requires the cluster secret"):
             await trio.to_thread.run_sync(ask, str(address))
     with pytest.raises(
         UnavailableError, match=r"cannot connect to a node at .*control\.sock: No such file"
     ):
-        ask(f"{folder}/")
+        ask(f"{directory}/")

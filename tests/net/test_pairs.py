@@ -61,8 +61,8 @@ def test_simultaneous_dials_lose_no_frame(
             await trio.sleep(6.0)
 
             assert_one_link(a, b)
-            wanted = sorted(b"%d" % n for n in range(20))
-            assert sorted(a.bodies) == sorted(b.bodies) == wanted
+            expected = sorted(b"%d" % n for n in range(20))
+            assert sorted(a.bodies) == sorted(b.bodies) == expected
             assert len(a.ups) == len(b.ups) == 1
             assert a.losses == b.losses == []
             sim.check()

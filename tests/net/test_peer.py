@@ -95,7 +95,7 @@ async def test_larger_boot_id_closes_its_own_connection(
 
     assert await received(accepted) == [Bye("duplicate")]
     assert await received(dialled) == [b"over the other"]
-    assert [type(note) for note in node.notes] == [LinkUp]
+    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp]
 
 
 async def test_frames_in_flight_on_the_replaced_link_arrive(
@@ -142,7 +142,7 @@ async def test_spare_connection_replaces_a_broken_link(
     node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
 
     assert await received(dialled) == [b"over the spare"]
-    assert [type(note) for note in node.notes] == [LinkUp]
+    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp]
 
 
 async def test_link_lost_by_the_other_side_is_replaced_immediately(
@@ -190,4 +190,4 @@ async def test_second_connection_of_one_side_replaces_the_first(
 
     assert await received(second) == [b"over the second"]
     assert await received(first) == []
-    assert [type(note) for note in node.notes] == [LinkUp]
+    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp]

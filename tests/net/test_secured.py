@@ -76,9 +76,9 @@ async def test_plain_connection_is_rejected_with_a_reason(
 
     connection = await outsider(sim, node)
     await connection.stream.send_all(OPENING + wire.pack_frame(Channel.RAFT, b"vote"))
-    answer = await read_all(connection.stream)
+    response = await read_all(connection.stream)
 
-    assert answer == wire.pack_preface(LABEL) + link_frame(Bye("plain"))
+    assert response == wire.pack_preface(LABEL) + link_frame(Bye("plain"))
     assert node.frames == []
     assert node.foreign == ["plain"]
     assert node.count("plain") == 1
@@ -139,9 +139,9 @@ async def test_dialer_must_match_its_certificate(
 
     connection = await outsider(sim, node)
     await connection.start_tls(tls("t").dial(), SystemClock())
-    answer = await exchange_hellos(connection, LABEL, HELLO)
+    response = await exchange_hellos(connection, LABEL, HELLO)
 
-    assert answer == Bye("identity")
+    assert response == Bye("identity")
     assert node.ups == []
     assert node.foreign == ["unauthenticated"]
 
@@ -154,10 +154,10 @@ async def test_dialer_cannot_claim_to_be_another_service(
     for service, accepted in (("web", True), ("bank", False)):
         connection = await outsider(sim, node)
         await connection.start_tls(tls("s", name="web").dial(), SystemClock())
-        answer = await exchange_hellos(
+        response = await exchange_hellos(
             connection, LABEL, msgspec.structs.replace(HELLO, service=service)
         )
-        assert isinstance(answer, Hello) == accepted, answer
+        assert isinstance(response, Hello) == accepted, response
 
 
 async def test_dialed_node_must_match_its_certificate(
@@ -191,9 +191,9 @@ async def test_command_line_certificate_cannot_open_a_link(
 
     connection = await outsider(sim, node)
     await connection.start_tls(tls(certificates.CONTROL).dial(), SystemClock())
-    answer = await exchange_hellos(connection, LABEL, HELLO)
+    response = await exchange_hellos(connection, LABEL, HELLO)
 
-    assert answer == Bye("identity")
+    assert response == Bye("identity")
     assert node.ups == []
     assert node.foreign == ["unauthenticated"]
 
@@ -218,8 +218,8 @@ async def test_plain_control_connections_must_use_the_unix_socket(
     node.on_control = serve
     await connection.stream.send_all(CONTROL)
 
-    refusal = wire.pack_preface(LABEL) + link_frame(Bye("plain"))
-    assert await read_all(connection.stream) == (b"answer" if served else refusal)
+    rejection = wire.pack_preface(LABEL) + link_frame(Bye("plain"))
+    assert await read_all(connection.stream) == (b"answer" if served else rejection)
     assert node.controls == served
 
 

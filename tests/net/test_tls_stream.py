@@ -359,12 +359,12 @@ def test_certificates_have_a_constant_size(secret: bytes, serial: int) -> None:
 
 @given(
     sent=st.lists(st.integers(1, 3 * limits.KIB) | st.just(70 * limits.KIB), max_size=6),
-    answered=st.lists(st.integers(1, 3 * limits.KIB), max_size=6),
+    response_sizes=st.lists(st.integers(1, 3 * limits.KIB), max_size=6),
     size=st.integers(100, 5000),
 )
 @settings(max_examples=20)
 def test_data_arrives_in_both_directions_concurrently(
-    sent: list[int], answered: list[int], size: int
+    sent: list[int], response_sizes: list[int], size: int
 ) -> None:
     async def send(stream: TlsStream, sizes: list[int]) -> None:
         for number, count in enumerate(sizes):
@@ -387,11 +387,13 @@ def test_data_arrives_in_both_directions_concurrently(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send, a, sent)
-            nursery.start_soon(send, b, answered)
-            nursery.start_soon(keep, "a", receive(a, sum(answered)))
+            nursery.start_soon(send, b, response_sizes)
+            nursery.start_soon(keep, "a", receive(a, sum(response_sizes)))
             nursery.start_soon(keep, "b", receive(b, sum(sent)))
         assert received["b"] == b"".join(bytes([n]) * count for n, count in enumerate(sent))
-        assert received["a"] == b"".join(bytes([n]) * count for n, count in enumerate(answered))
+        assert received["a"] == b"".join(
+            bytes([n]) * count for n, count in enumerate(response_sizes)
+        )
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.sim
 def test_exception_in_the_node_block_propagates_unchanged(cancelled: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         machine = cluster.machines[0]
-        runtime = machine.runtime(machine.begin(cluster.hub), lambda source, note: None)
+        runtime = machine.runtime(machine.begin(cluster.hub), lambda source, diagnostic: None)
         with pytest.raises(ValueError, match="of the user"), trio.CancelScope() as scope:
             async with open_in_runtime(runtime, machine.settings()):
                 if cancelled:

@@ -132,9 +132,9 @@ def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(threads, "STUCK_AFTER", 0.5)
     stuck: list[object] = []
 
-    def observe(source: str, note: object) -> None:
-        if isinstance(note, ThreadsStuck):
-            stuck.append(note)
+    def observe(source: str, diagnostic: object) -> None:
+        if isinstance(diagnostic, ThreadsStuck):
+            stuck.append(diagnostic)
 
     def outcome() -> str:
         """Return a call's result or its error, which the circuit breaker may have quoted."""
@@ -229,11 +229,11 @@ class CountingLock:
     """Counts the threads that try to acquire it."""
 
     def __init__(self) -> None:
-        self.wanted = 0
+        self.contenders = 0
         self._lock = threading.Lock()
 
     def __enter__(self) -> None:
-        self.wanted += 1
+        self.contenders += 1
         self._lock.acquire()
 
     def __exit__(self, *exception: object) -> None:
@@ -245,7 +245,7 @@ def test_threads_that_open_a_lazy_node_together_share_its_failure() -> None:
 
     def fail() -> Any:
         attempts.append(1)
-        while lock.wanted < 3:
+        while lock.contenders < 3:
             time.sleep(0.001)
         raise microos.NoMemberError("no cluster")
 

@@ -8,7 +8,7 @@ from tests.portal.test_programs import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.proc]
 
-PROGRAM = """
+SCRIPT = """
 import asyncio, atexit, multiprocessing, os, signal, sys, tempfile, warnings
 import trio, microos, microos.aio, microos.blocking
 from microos._net.local import sockets
@@ -46,20 +46,20 @@ async def main(front_end):
     print("parent exits")
 """
 
-THREADS = PROGRAM.replace("async ", "").replace("await ", "").replace("anext", "next")
+THREADS = SCRIPT.replace("async ", "").replace("await ", "").replace("anext", "next")
 
 
 @pytest.mark.parametrize(
-    "program",
+    "script",
     [
         pytest.param(THREADS + "main(microos.blocking)", id="threads"),
-        pytest.param(PROGRAM + "asyncio.run(main(microos.aio))", id="asyncio"),
-        pytest.param(PROGRAM + "import uvloop; uvloop.run(main(microos.aio))", id="uvloop"),
-        pytest.param(PROGRAM + "trio.run(main, microos)", id="trio"),
+        pytest.param(SCRIPT + "asyncio.run(main(microos.aio))", id="asyncio"),
+        pytest.param(SCRIPT + "import uvloop; uvloop.run(main(microos.aio))", id="uvloop"),
+        pytest.param(SCRIPT + "trio.run(main, microos)", id="trio"),
     ],
 )
-def test_a_child_exits_from_inside_its_parents_blocks(program: str) -> None:
-    assert run(program).splitlines() == ["child exits", "3", "parent exits"]
+def test_a_child_exits_from_inside_its_parents_blocks(script: str) -> None:
+    assert run(script).splitlines() == ["child exits", "3", "parent exits"]
 
 
 IN_CALLBACKS = """

@@ -55,31 +55,31 @@ def public_methods() -> Iterator[tuple[str, str]]:
 @pytest.mark.parametrize(("name", "method"), [*public_methods()])
 def test_each_front_end_has_each_method_with_the_same_parameters(name: str, method: str) -> None:
     kind = handle_classes()[name]
-    wanted = inspect.signature(getattr(kind, method)).replace(return_annotation=None)
+    expected = inspect.signature(getattr(kind, method)).replace(return_annotation=None)
     handle = kind.__new__(kind)
 
-    async def bridges() -> None:
+    async def front_ends() -> None:
         portal = Portal(lambda task: False)
-        threads = BlockingFrontEnd(portal, 1, lambda source, note: None)
+        threads = BlockingFrontEnd(portal, 1, lambda source, diagnostic: None)
         adapter = AsyncioFrontEnd(portal, asyncio.new_event_loop(), threads)
         for front_end in (threads, adapter):
             found = inspect.signature(getattr(front_end.wrap(handle), method))
-            assert ["self", *found.parameters] == list(wanted.parameters)
+            assert ["self", *found.parameters] == list(expected.parameters)
             assert [p.kind for p in found.parameters.values()] == [
-                p.kind for p in list(wanted.parameters.values())[1:]
+                p.kind for p in list(expected.parameters.values())[1:]
             ]
         adapter._loop.close()
 
-    trio.run(bridges)
+    trio.run(front_ends)
     stub_name = blocking_stub.RENAMED.get(method, method)
-    assert sorted(stub_signatures()[name, stub_name]) == sorted(wanted.parameters)
+    assert sorted(stub_signatures()[name, stub_name]) == sorted(expected.parameters)
 
 
 def test_each_front_end_is_opened_with_the_same_arguments() -> None:
-    wanted = inspect.signature(microos.open).parameters
+    expected = inspect.signature(microos.open).parameters
 
     for front_end in (aio.open, blocking.open, blocking.lazy):
-        assert inspect.signature(front_end).parameters == wanted
+        assert inspect.signature(front_end).parameters == expected
 
 
 # The same scenario on every front end.
@@ -135,7 +135,7 @@ OPERATIONS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def shown(result: object) -> object:
+def normalized(result: object) -> object:
     """Return a result or an error with its versions removed, since they contain timestamps."""
     if isinstance(result, Exception):
         return re.sub(r"\d{20,}", "VERSION", f"{type(result).__name__}: {result}")
@@ -146,9 +146,9 @@ def with_threads(node: blocking.Node) -> list[object]:
     found: list[object] = []
     for operation in OPERATIONS.values():
         try:
-            found.append(shown(operation(node)))
+            found.append(normalized(operation(node)))
         except Exception as error:
-            found.append(shown(error))
+            found.append(normalized(error))
     with node.sync.lock("ledger") as lease:
         found.append((lease.lost, [each.token for each in node.sync.owners()] == [lease.token]))
     with node.config.watch("limits") as states:
@@ -166,9 +166,9 @@ async def with_await(node: microos.Node, items: AsyncIterator[str]) -> list[obje
     for operation in OPERATIONS.values():
         try:
             result = operation(node)
-            found.append(shown(await result if isinstance(result, Coroutine) else result))
+            found.append(normalized(await result if isinstance(result, Coroutine) else result))
         except Exception as error:
-            found.append(shown(error))
+            found.append(normalized(error))
     async with node.sync.lock("ledger") as lease:
         found.append((lease.lost, [each.token for each in node.sync.owners()] == [lease.token]))
     async with node.config.watch("limits") as states:
@@ -199,17 +199,17 @@ def test_all_front_ends_give_the_same_results_and_errors() -> None:
             await node.wait_ready()
             return await with_await(node, two_items())
 
-    wanted = trio.run(with_trio)
+    expected = trio.run(with_trio)
     with blocking.open(shop, settings=LOCAL) as node:
         node.wait_ready()
         found = with_threads(node)
 
     names = [*OPERATIONS, "lock", "watch", "stream", "subscribe"]
-    assert dict(zip(names, found, strict=True)) == dict(zip(names, wanted, strict=True))
-    assert asyncio.run(with_asyncio()) == wanted
-    assert wanted[:3] == [8, 4, "RemoteError: shop.price: the handler raised ValueError: no item"]
-    assert wanted[-4:] == [("", True), {"orders": 6}, [1, 2], wanted[-1]]
-    assert sum(isinstance(each, str) and "Error: " in each for each in wanted) == 13
+    assert dict(zip(names, found, strict=True)) == dict(zip(names, expected, strict=True))
+    assert asyncio.run(with_asyncio()) == expected
+    assert expected[:3] == [8, 4, "RemoteError: shop.price: the handler raised ValueError: no item"]
+    assert expected[-4:] == [("", True), {"orders": 6}, [1, 2], expected[-1]]
+    assert sum(isinstance(each, str) and "Error: " in each for each in expected) == 13
 
 
 # Context.

@@ -259,11 +259,11 @@ def test_the_handler_that_blocks_the_event_loop_is_logged(caplog: pytest.LogCapt
 
 
 async def test_a_lagging_event_loop_without_a_handler_is_not_reported() -> None:
-    notes: list[LoopBlocked] = []
+    diagnostics: list[LoopBlocked] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(BlockedLoopDetector({}, lambda _, note: notes.append(note)).run)  # type: ignore[arg-type]
+        nursery.start_soon(BlockedLoopDetector({}, lambda _, event: diagnostics.append(event)).run)  # type: ignore[arg-type]
         await trio.sleep(0.01)
         time.sleep(0.8)  # noqa: ASYNC251 - this is what the test is about
         await trio.sleep(0.3)
         nursery.cancel_scope.cancel()
-    assert notes == []
+    assert diagnostics == []

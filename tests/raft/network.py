@@ -115,7 +115,7 @@ def drain(raft: Raft) -> list[tuple[NodeId, Message]]:
 
 
 @dataclass
-class Platter:
+class DurableState:
     """The durable state of one member."""
 
     hard_state: HardState = field(default_factory=HardState)
@@ -150,13 +150,13 @@ class Member:
     def __init__(self, id: NodeId) -> None:
         self.id = id
         self.raft: Raft | None = None
-        self.memory_disk = Platter()
+        self.memory_disk = DurableState()
         self.writing: deque[PersistBatch] = deque()
         self.applying: deque[RaftEntry] = deque()
         self.machine: list[bytes] = []
         self.reads: list[ReadReady] = []
         self.dropped: list[int] = []
-        self.notes: list[RaftDiagnostic] = []
+        self.diagnostics: list[RaftDiagnostic] = []
         self.slow = False
         """Whether `settle` leaves its batches unwritten."""
 
@@ -268,8 +268,8 @@ class Network:
             del self.asked[member.id, context]
         member.reads.extend(effects.reads)
         member.dropped.extend(effects.dropped)
-        member.notes.extend(effects.diagnostics)
-        self._check_notes(member, effects.diagnostics)
+        member.diagnostics.extend(effects.diagnostics)
+        self._check_diagnostics(member, effects.diagnostics)
         return effects
 
     def persist(self, member: Member) -> bool:
@@ -364,9 +364,9 @@ class Network:
 
     def propose(self, name: str, *data: bytes) -> object:
         member = self[name]
-        answer = member.core.propose(data, self.now)
+        response = member.core.propose(data, self.now)
         self.turn(member)
-        return answer
+        return response
 
     def change(
         self,
@@ -377,14 +377,14 @@ class Network:
         remove: str = "",
     ) -> object:
         member = self[name]
-        wanted = ConfigurationChange(
+        change = ConfigurationChange(
             tuple(map(NodeId, add_voters)),
             tuple(map(NodeId, add_learners)),
             tuple(map(NodeId, remove)),
         )
-        answer = member.core.change(wanted, self.now)
+        response = member.core.change(change, self.now)
         self.turn(member)
-        return answer
+        return response
 
     def read(self, name: str) -> int:
         """Request a read, which must see every commit so far, and return its context."""
@@ -475,14 +475,14 @@ class Network:
         assert self.applied.setdefault(entry.index, entry) == entry, "a committed entry changed"
         assert member.memory_disk.last_index >= entry.index, "entry applied before it was durable"
 
-    def _check_notes(self, member: Member, notes: Iterable[RaftDiagnostic]) -> None:
+    def _check_diagnostics(self, member: Member, diagnostics: Iterable[RaftDiagnostic]) -> None:
         current = member.core.term
         assert current >= self.terms.get(member.id, 0), "a term decreased"
         if member.memory_disk.hard_state.term == current:
             self.terms[member.id] = current
-        for note in notes:
-            if isinstance(note, BecameLeader):
-                leader = self.leaders.setdefault(note.term, member.id)
+        for diagnostic in diagnostics:
+            if isinstance(diagnostic, BecameLeader):
+                leader = self.leaders.setdefault(diagnostic.term, member.id)
                 assert leader == member.id, "two leaders in one term"
                 log = member.core.log
                 for index, entry in self.applied.items():
@@ -492,6 +492,6 @@ class Network:
                     )
 
 
-def proposed(answer: object) -> ProposalAppended:
-    assert isinstance(answer, ProposalAppended)
-    return answer
+def proposed(response: object) -> ProposalAppended:
+    assert isinstance(response, ProposalAppended)
+    return response

@@ -134,10 +134,10 @@ def test_a_long_dead_voter_is_replaced_by_a_learner() -> None:
 
 
 def test_a_voter_that_still_responds_to_the_leader_is_not_dead() -> None:
-    heard = view("abc", "d", c=DEAD)
-    progress = {**heard.progress, NodeId("c"): HERE}
+    responsive = view("abc", "d", c=DEAD)
+    progress = {**responsive.progress, NodeId("c"): HERE}
 
-    assert next_action(msgspec.structs.replace(heard, progress=progress)) is None
+    assert next_action(msgspec.structs.replace(responsive, progress=progress)) is None
 
 
 def test_two_dead_of_five_voters_are_removed_if_no_learner_can_replace_them() -> None:
@@ -331,28 +331,30 @@ _zones = st.sampled_from(["", "1", "2/a", "2/b"])
 
 
 @st.composite
-def views(draw: st.DrawFn, *, calm: bool = False) -> AutopilotInput:
-    """Draw a group led by `a`. With `calm`, every node is either caught up or long gone."""
+def views(draw: st.DrawFn, *, stable: bool = False) -> AutopilotInput:
+    """Draw a group led by `a`. With `stable`, every node is either caught up or long gone."""
     roles = {name: draw(st.sampled_from(["voter", "voter", "learner", "none"])) for name in NODES}
     roles["a"] = "voter"
     base = view(
         "".join(n for n in NODES if roles[n] == "voter"),
         "".join(n for n in NODES if roles[n] == "learner"),
         **{
-            n: draw(st.sampled_from([ALIVE, ALIVE, DEAD, LEFT]) if calm else _members)
+            n: draw(st.sampled_from([ALIVE, ALIVE, DEAD, LEFT]) if stable else _members)
             for n in NODES
         },
     )
     members = {**base.members, NodeId("a"): ALIVE}
-    durable = st.booleans() if calm else _durable
+    durable = st.booleans() if stable else _durable
     members = {
         n: msgspec.structs.replace(m, durable=draw(durable), zone=draw(_zones), host=draw(_zones))
         for n, m in members.items()
     }
     desired = draw(st.sampled_from([0, 0, 1, 3, 5]))
-    if calm:
-        gone = {n: HERE if m.state == "alive" else SILENT for n, m in members.items()}
-        return msgspec.structs.replace(base, members=members, desired=desired, progress=gone)
+    if stable:
+        progress_by_node = {n: HERE if m.state == "alive" else SILENT for n, m in members.items()}
+        return msgspec.structs.replace(
+            base, members=members, desired=desired, progress=progress_by_node
+        )
     state = draw(st.sampled_from(["alive", "alive", "stopped", "left"]))
     members[NodeId("a")] = msgspec.structs.replace(members[NodeId("a")], state=state)
     progress = {n: draw(st.sampled_from([HERE, HERE, HERE, LAGGING, SILENT])) for n in members}
@@ -414,9 +416,9 @@ def test_no_change_removes_the_majority_or_the_leader(current: AutopilotInput) -
 
 @pytest.mark.prop
 @settings(max_examples=100, deadline=None)
-@given(views(calm=True))
+@given(views(stable=True))
 def test_every_group_with_a_majority_converges(current: AutopilotInput) -> None:
-    begun = current.configuration.voters
+    initial_voters = current.configuration.voters
     for _ in range(24):
         decision = next_action(current)
         if decision is None:
@@ -427,8 +429,8 @@ def test_every_group_with_a_majority_converges(current: AutopilotInput) -> None:
         else:
             current = msgspec.structs.replace(current, configuration=after(current, decision))
     assert next_action(current) is None
-    if 2 * len(usable(current, begun)) <= len(begun):
-        assert current.configuration.voters == begun
+    if 2 * len(usable(current, initial_voters)) <= len(started_at):
+        assert current.configuration.voters == initial_voters
         return
 
     alive = [node for node, member in current.members.items() if member.state == "alive"]

@@ -263,10 +263,10 @@ def test_a_lower_ballot_is_rejected_with_the_promised_ballot() -> None:
 
     core.receive(BootstrapPrepare(PaxosBallot(2, 2), sim.acceptors), sim.acceptors[2], sim.now)
 
-    ((to, answer),) = core.take().messages
+    ((to, response),) = core.take().messages
     assert to == sim.acceptors[2]
-    assert isinstance(answer, BootstrapReject)
-    assert answer.promised == PaxosBallot(3, 0)
+    assert isinstance(response, BootstrapReject)
+    assert response.promised == PaxosBallot(3, 0)
 
 
 def test_acceptors_with_different_lists_ignore_each_other() -> None:
@@ -354,7 +354,7 @@ def test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap(seed: in
     sim, faulty = Simulation(5, seed), FIVE[4]
     del sim.up[faulty]
     sim.update_all_reachable()
-    nonsense = MessageFuzzer(
+    fuzzer = MessageFuzzer(
         sim.random,
         lambda: [core._highest.counter for core in sim.up.values()],
         {
@@ -364,7 +364,7 @@ def test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap(seed: in
         },
     )
     for _ in range(60):
-        message = decode_bootstrap_message(encode(nonsense.of(BootstrapMessage)))
+        message = decode_bootstrap_message(encode(fuzzer.of(BootstrapMessage)))
         if isinstance(message, BootstrapChosen):
             continue  # An announcement of another cluster is trusted.
         acceptor = sim.random.choice(FIVE[:4])

@@ -92,7 +92,7 @@ class Log:
         return result.session
 
 
-def refusal(done: ApplyResult) -> str:
+def rejection(done: ApplyResult) -> str:
     assert done.result is not None
     result = decode_system_result(done.result)
     assert isinstance(result, CommandRejected)
@@ -122,11 +122,11 @@ def test_an_entry_with_an_earlier_time_does_not_turn_the_clock_back() -> None:
 def test_a_command_without_a_valid_session_is_rejected() -> None:
     log = Log(Notebook())
 
-    assert refusal(log.command(0, 1, b"x")) == "bad_request"
+    assert rejection(log.command(0, 1, b"x")) == "bad_request"
     assert (
-        refusal(log.command(0, 1, encode(CloseSession(SessionId(1))), machine=0)) == "bad_request"
+        rejection(log.command(0, 1, encode(CloseSession(SessionId(1))), machine=0)) == "bad_request"
     )
-    assert refusal(log.command(4711, 1, b"x")) == "session_expired"
+    assert rejection(log.command(4711, 1, b"x")) == "session_expired"
     assert log.notebooks[0].lines == []
 
 
@@ -136,7 +136,7 @@ def test_a_command_for_an_unknown_machine_is_rejected_and_the_rejection_is_cache
 
     first = log.command(session, 1, b"x", machine=99)
 
-    assert refusal(first) == "unknown_machine"
+    assert rejection(first) == "unknown_machine"
     assert log.command(session, 1, b"x", machine=7).result == first.result
 
 
@@ -149,7 +149,7 @@ def test_the_end_of_a_session_reaches_every_machine_in_order_at_one_index() -> N
     assert done.result == encode(EndSessionsResult((session,)))
     assert [number for number, _ in done.events] == [0, 3, 9]
     assert log.machines.sessions() == {}
-    assert refusal(log.command(session, 1, b"x")) == "session_expired"
+    assert rejection(log.command(session, 1, b"x")) == "session_expired"
 
 
 def test_the_sessions_of_a_revoked_node_end_with_the_command_that_revokes_it() -> None:
@@ -166,7 +166,7 @@ def test_the_sessions_of_a_revoked_node_end_with_the_command_that_revokes_it() -
     assert log.command(first, 2, NODE.encode()).result == encode(2)
 
     assert log.machines.sessions() == {}
-    assert refusal(log.command(second, 1, b"late")) == "session_expired"
+    assert rejection(log.command(second, 1, b"late")) == "session_expired"
 
 
 def test_a_session_can_close_itself() -> None:

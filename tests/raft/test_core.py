@@ -67,12 +67,12 @@ def lead(voters: str = "abc", *terms: int, settings: RaftSettings | None = None)
     drain(raft)
     for trial in (True, False):
         for voter in voters[1:]:
-            answer = (
+            response = (
                 PreVoteResponse(Term(raft.term + 1), granted=True)
                 if trial
                 else VoteResponse(raft.term, granted=True)
             )
-            raft.receive(answer, node(voter), 100.0)
+            raft.receive(response, node(voter), 100.0)
         drain(raft)
     assert raft.role is ElectionRole.LEADER
     return raft
@@ -319,7 +319,7 @@ def test_a_late_wake_does_not_start_an_election() -> None:
 
     raft.wake(raft.deadline + 0.3 * E)
     roles = [raft.role]
-    assert any(isinstance(note, LateWake) for note in raft.take().diagnostics)
+    assert any(isinstance(diagnostic, LateWake) for diagnostic in raft.take().diagnostics)
     raft.wake(raft.deadline)
     roles.append(raft.role)
 
@@ -450,12 +450,12 @@ def test_an_acknowledgement_beyond_the_leaders_log_is_ignored() -> None:
 def test_a_duplicate_probe_response_does_not_move_next_below_match() -> None:
     """etcd-io/raft#149."""
     raft = lead("abc", 1, 1, 1, 1)
-    refusal = AppendResponse(raft.term, Index(4), True, Index(1), Term(1))
-    raft.receive(refusal, node("b"), 100.0)
+    rejection = AppendResponse(raft.term, Index(4), True, Index(1), Term(1))
+    raft.receive(rejection, node("b"), 100.0)
     drain(raft)
     acknowledge(raft, "b", 5)
 
-    raft.receive(refusal, node("b"), 100.0)
+    raft.receive(rejection, node("b"), 100.0)
     raft.take()
 
     raft.check()
@@ -649,7 +649,7 @@ def test_a_leader_with_a_stalled_disk_transfers_its_leadership(alone: bool) -> N
 
     network.advance(1.5 * E)
 
-    assert any(isinstance(note, DiskStalled) for note in leader.notes)
+    assert any(isinstance(diagnostic, DiskStalled) for diagnostic in leader.diagnostics)
     assert (leader.core.role is ElectionRole.LEADER) == alone
     assert leader.core._writes.is_stalled(network.now)
     leader.slow = False
@@ -669,7 +669,7 @@ def test_a_stalled_leader_without_a_successor_steps_down(monkeypatch: pytest.Mon
 
     network.advance(1.1 * E)
 
-    assert any(isinstance(n, SteppedDown) and n.reason == "stalled" for n in leader.notes)
+    assert any(isinstance(n, SteppedDown) and n.reason == "stalled" for n in leader.diagnostics)
 
 
 # Snapshots.
@@ -732,14 +732,14 @@ def test_entries_can_be_applied_while_a_snapshot_is_restored() -> None:
     assert raft.configuration == configuration("abcd")
 
 
-@pytest.mark.parametrize("heard", [True, False])
-def test_a_snapshot_is_sent_only_to_an_active_follower(heard: bool) -> None:
+@pytest.mark.parametrize("is_active", [True, False])
+def test_a_snapshot_is_sent_only_to_an_active_follower(is_active: bool) -> None:
     raft = lead("abc", 1, 1)
     acknowledge(raft, "b", 3)
     acknowledge(raft, "c", 2)
     drain(raft)
     raft.compact(snapshot(3, raft.term), Index(4))
-    for at in range(1, 2 if heard else 6):
+    for at in range(1, 2 if is_active else 6):
         raft.wake(100.0 + at * E / 10)
     raft.receive(PeerUnreachable(node("c")), raft.id, 100.0)
     raft.propose([b"x"], 100.0)
@@ -747,7 +747,7 @@ def test_a_snapshot_is_sent_only_to_an_active_follower(heard: bool) -> None:
     sent = [to for to, message in raft.take().messages if isinstance(message, InstallSnapshot)]
 
     assert raft.role is ElectionRole.LEADER
-    assert sent == (["c"] if heard else [])
+    assert sent == (["c"] if is_active else [])
 
 
 def test_a_failed_snapshot_transfer_is_retried() -> None:
@@ -757,8 +757,8 @@ def test_a_failed_snapshot_transfer_is_retried() -> None:
     acknowledge(raft, "b", 3)
     drain(raft)
     raft.compact(snapshot(3, raft.term), Index(4))
-    refused = AppendResponse(raft.term, Index(2), True, Index(0), Term(0))
-    raft.receive(refused, node("c"), 100.0)
+    rejected = AppendResponse(raft.term, Index(2), True, Index(0), Term(0))
+    raft.receive(rejected, node("c"), 100.0)
     assert [type(m) for to, m in raft.take().messages if to == "c"] == [InstallSnapshot]
 
     raft.receive(SnapshotSent(node("c"), False), raft.id, 100.0)

@@ -85,7 +85,7 @@ def test_a_granted_vote_carries_the_sync_time() -> None:
 
     raft.receive(PreVoteRequest(Term(2), Index(9), Term(1)), node("c"), 110.0)
 
-    (answer,) = [
+    (response,) = [
         m for _, m in raft.take().messages if isinstance(m, PreVoteResponse | VoteResponse)
     ]
-    assert answer == PreVoteResponse(Term(2), granted=True, sync_time=250_000)
+    assert response == PreVoteResponse(Term(2), granted=True, sync_time=250_000)

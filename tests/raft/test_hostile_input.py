@@ -30,7 +30,7 @@ class Stranger:
 
     def __init__(self, rng: random.Random) -> None:
         self.random = rng
-        self.nonsense = MessageFuzzer(
+        self.fuzzer = MessageFuzzer(
             rng,
             self._numbers,
             {"entries": self._entries, "previous_term": self._previous_term, "to": self._node},
@@ -39,9 +39,9 @@ class Stranger:
     def message(self, raft: Raft) -> Message | None:
         """Return a message, or None if the decoder rejects it."""
         self.raft = raft
-        self.previous = Index(self.nonsense.number(0, raft.log.last_index + 1))
+        self.previous = Index(self.fuzzer.number(0, raft.log.last_index + 1))
         try:
-            message = self.nonsense.of(Message)
+            message = self.fuzzer.of(Message)
             if isinstance(message, AppendRequest):
                 message = AppendRequest(
                     message.term,
@@ -69,7 +69,7 @@ class Stranger:
             RaftEntry(
                 Term(max(self.raft.term, 1)),
                 Index(self.previous + offset),
-                self.nonsense.number(),
+                self.fuzzer.number(),
                 self.random.choice([EntryKind.COMMAND, EntryKind.EMPTY]),
                 b"nonsense",
             )
@@ -145,8 +145,8 @@ def test_the_group_elects_and_commits_after_a_message_with_the_highest_term() ->
     network = Network("abc")
     network.elect("a")
     for name in "abc":
-        answer = AppendResponse(Term((1 << 62) - 1), Index(0))
-        network[name].core.receive(answer, NodeId("b" if name == "a" else "a"), network.now)
+        response = AppendResponse(Term((1 << 62) - 1), Index(0))
+        network[name].core.receive(response, NodeId("b" if name == "a" else "a"), network.now)
         network.turn(network[name])
     network.advance(6 * E)
     assert network.leader is not None
@@ -160,8 +160,8 @@ def test_a_flood_of_rising_terms_does_not_isolate_one_member_from_the_others() -
     network.elect("a")
     member = network["a"]
     for _ in range(1000):
-        answer = AppendResponse(Term(member.core.term + LEAP), Index(0))
-        member.core.receive(answer, NodeId("x"), network.now)
+        response = AppendResponse(Term(member.core.term + LEAP), Index(0))
+        member.core.receive(response, NodeId("x"), network.now)
         network.turn(member)
     network.advance(6 * E)
     assert network.leader is not None

@@ -38,24 +38,24 @@ def test_merging_truncates_only_at_a_conflict(own: list[int], new: list[int], st
     assert log.merge(sent, Index(0)) is None
 
 
-@given(own=terms, index=st.integers(0, 10), term=st.integers(0, 5), gone=st.integers(0, 8))
+@given(own=terms, index=st.integers(0, 10), term=st.integers(0, 5), compacted=st.integers(0, 8))
 @settings(max_examples=150, deadline=None)
 def test_newest_not_above_finds_the_last_entry_up_to_a_term(
-    own: list[int], index: int, term: int, gone: int
+    own: list[int], index: int, term: int, compacted: int
 ) -> None:
     log = RaftLog(entries(*own))
-    gone = min(gone, len(own))
-    if gone:
-        log.compact(mark(gone, own[gone - 1]), Index(gone + 1))
+    compacted = min(compacted, len(own))
+    if compacted:
+        log.compact(mark(compacted, own[compacted - 1]), Index(compacted + 1))
 
     found, found_term = log.find_conflict_by_term(Index(index), Term(term))
 
     model = max((i for i in range(min(index, len(own)) + 1) if ([0, *own])[i] <= term), default=0)
-    if model >= gone:
+    if model >= compacted:
         assert (found, found_term) == (model, ([0, *own])[model])
     else:
         # The term of a compacted entry is unknown.
-        assert (found, found_term) == (min(index, gone - 1), 0)
+        assert (found, found_term) == (min(index, compacted - 1), 0)
 
 
 @given(own=terms.filter(bool), first=st.integers(1, 9), behind=st.integers(0, 3))
@@ -74,14 +74,16 @@ def test_compaction_keeps_the_later_entries(own: list[int], first: int, behind: 
     assert first < 3 or log.term(Index(first - 2)) is None
 
 
-@given(own=terms.filter(bool), gone=st.integers(0, 8), bound=st.integers(0, 300), data=st.data())
+@given(
+    own=terms.filter(bool), compacted=st.integers(0, 8), bound=st.integers(0, 300), data=st.data()
+)
 @settings(max_examples=100, deadline=None)
 def test_first_within_finds_the_longest_run_that_fits(
-    own: list[int], gone: int, bound: int, data: st.DataObject
+    own: list[int], compacted: int, bound: int, data: st.DataObject
 ) -> None:
-    log, gone = RaftLog(entries(*own)), min(gone, len(own))
-    if gone:
-        log.compact(mark(gone, own[gone - 1]), Index(gone + 1))
+    log, compacted = RaftLog(entries(*own)), min(compacted, len(own))
+    if compacted:
+        log.compact(mark(compacted, own[compacted - 1]), Index(compacted + 1))
     index = data.draw(st.integers(1, len(own)))
 
     first = log.first_within(Index(index), bound)

@@ -24,8 +24,8 @@ def test_each_server_votes_for_at_most_one_candidate_in_a_term() -> None:
     voter.receive(VoteRequest(Term(1), Index(0), Term(0)), node("b"), 101.0)
     voter.receive(VoteRequest(Term(1), Index(0), Term(0)), node("c"), 101.0)
 
-    answers = [(to, m.granted) for to, m in drain(voter) if isinstance(m, VoteResponse)]
-    assert answers == [("b", True), ("c", False)]
+    responses = [(to, m.granted) for to, m in drain(voter) if isinstance(m, VoteResponse)]
+    assert responses == [("b", True), ("c", False)]
 
 
 def test_a_candidate_wins_with_votes_of_a_majority_of_the_full_cluster() -> None:
@@ -124,9 +124,9 @@ def test_a_voter_denies_its_vote_to_an_older_log() -> None:
 
         voter.receive(VoteRequest(Term(9), Index(index), Term(term)), node("b"), 101.0)
 
-        [(_, answer)] = drain(voter)
-        assert isinstance(answer, VoteResponse)
-        assert answer.granted is granted
+        [(_, response)] = drain(voter)
+        assert isinstance(response, VoteResponse)
+        assert response.granted is granted
 
 
 def test_figure_8_an_old_entry_is_not_committed_by_counting() -> None:
@@ -195,8 +195,8 @@ def test_append_is_idempotent(terms: list[int], start: int) -> None:
         follower.receive(sent, node("b"), 101.0)
 
     assert follower.log.slice(Index(1), follower.log.last_index) == entries(*terms)
-    answers = [m for _, m in drain(follower)]
-    assert answers == [AppendResponse(Term(3), Index(len(terms)))] * 2
+    responses = [m for _, m in drain(follower)]
+    assert responses == [AppendResponse(Term(3), Index(len(terms)))] * 2
 
 
 def test_a_server_that_hears_its_leader_disregards_votes() -> None:
@@ -204,11 +204,11 @@ def test_a_server_that_hears_its_leader_disregards_votes() -> None:
     network = Network("abc")
     network.elect("a")
     voter = network["b"]
-    wanted = VoteRequest(Term(voter.core.term + 5), Index(99), Term(voter.core.term))
+    request = VoteRequest(Term(voter.core.term + 5), Index(99), Term(voter.core.term))
 
-    voter.core.receive(wanted, node("c"), network.now + 0.4 * E)
-    assert voter.core.term == wanted.term - 5
-    voter.core.receive(wanted, node("c"), network.now + 0.6 * E)
+    voter.core.receive(request, node("c"), network.now + 0.4 * E)
+    assert voter.core.term == request.term - 5
+    voter.core.receive(request, node("c"), network.now + 0.6 * E)
 
     assert voter.core.vote == "c"
 
@@ -237,7 +237,7 @@ def test_a_leader_without_a_majority_steps_down() -> None:
     network.advance(1.1 * E)
 
     assert leader.core.role is not ElectionRole.LEADER
-    assert any(isinstance(n, SteppedDown) and n.reason == "quorum" for n in leader.notes)
+    assert any(isinstance(n, SteppedDown) and n.reason == "quorum" for n in leader.diagnostics)
 
 
 def test_a_new_server_catches_up_as_a_learner() -> None:
@@ -351,7 +351,7 @@ def test_a_single_server_elects_itself_and_commits() -> None:
     network.settle()
 
     assert network["a"].machine == [b"x"]
-    assert any(isinstance(note, BecameLeader) for note in network["a"].notes)
+    assert any(isinstance(diagnostic, BecameLeader) for diagnostic in network["a"].diagnostics)
 
 
 def test_a_leader_never_overwrites_its_own_log() -> None:

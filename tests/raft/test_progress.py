@@ -19,7 +19,7 @@ def replicating(match: int = 4, *, window: int = 4) -> FollowerProgress:
     return found
 
 
-class AnswersInAnyOrder(RuleBasedStateMachine):
+class ReorderedResponses(RuleBasedStateMachine):
     """Responses arrive out of order, late or more than once."""
 
     def __init__(self) -> None:
@@ -82,8 +82,8 @@ class AnswersInAnyOrder(RuleBasedStateMachine):
         self.match = self.progress.match
 
 
-TestAnswersInAnyOrder = AnswersInAnyOrder.TestCase
-TestAnswersInAnyOrder.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
+TestReorderedResponses = ReorderedResponses.TestCase
+TestReorderedResponses.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
 
 
 def test_a_probe_waits_for_its_response() -> None:

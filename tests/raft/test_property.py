@@ -41,7 +41,7 @@ class Walk:
         self.count = 0
         self.leaving: dict[NodeId, Index] = {}
         """Members that are never added again, with the index of the entry that removes them."""
-        self.gone: set[NodeId] = set()
+        self.departed: set[NodeId] = set()
         """Members that have learned of their removal and never return."""
         steps: dict[Callable[[], None], int] = {
             self.deliver: self.random.choice([60, 150]),
@@ -157,7 +157,7 @@ class Walk:
                 continue
             configuration, *_ = member.core.log.configurations(member.core.applied)
             if name not in configuration.members():
-                self.gone.add(name)
+                self.departed.add(name)
                 self.network.crash(name)
 
     def transfer(self) -> None:
@@ -195,7 +195,7 @@ class Walk:
 
     def down(self) -> list[NodeId]:
         members = self.network.members.values()
-        return [m.id for m in members if m.raft is None and m.id not in self.gone]
+        return [m.id for m in members if m.raft is None and m.id not in self.departed]
 
     def settle(self) -> None:
         self.network.settle()
@@ -213,7 +213,7 @@ class Walk:
         If members have left, all others lose power first.
         """
         self.network.heal()
-        for member in self.network.running() if self.gone else ():
+        for member in self.network.running() if self.departed else ():
             self.network.crash(member.id)
         for name in self.down():
             self.network.restart(name)

@@ -36,9 +36,9 @@ def command(session: SessionId, sequence: int, acknowledged: int = 0) -> LogComm
     return LogCommand(1, session, sequence, acknowledged, b"")
 
 
-def refusal(answer: bytes | None) -> CommandRejected:
-    assert answer is not None
-    result = decode_system_result(answer)
+def rejection(response: bytes | None) -> CommandRejected:
+    assert response is not None
+    result = decode_system_result(response)
     assert isinstance(result, CommandRejected)
     return result
 
@@ -66,15 +66,15 @@ def test_an_acknowledged_command_is_rejected_and_forgotten() -> None:
 
     assert sessions.admit(command(session, 2, acknowledged=1)) is None
 
-    assert refusal(sessions.admit(command(session, 1))).reason == "answered"
+    assert rejection(sessions.admit(command(session, 1))).reason == "answered"
     assert sessions.cached_result(session, 1) is None
     sessions.check()
 
 
 def test_a_command_of_an_unknown_session_is_uncertain() -> None:
-    answer = refusal(SessionTable().admit(command(SessionId(9), 1)))
+    response = rejection(SessionTable().admit(command(SessionId(9), 1)))
 
-    assert (answer.error, answer.reason) == ("UncertainError", "session_expired")
+    assert (response.error, response.reason) == ("UncertainError", "session_expired")
 
 
 def test_the_number_of_unacknowledged_commands_is_limited() -> None:
@@ -86,7 +86,7 @@ def test_the_number_of_unacknowledged_commands_is_limited() -> None:
 
     beyond = limits.SESSION_WINDOW + 1
 
-    assert refusal(sessions.admit(command(session, beyond))).reason == "window"
+    assert rejection(sessions.admit(command(session, beyond))).reason == "window"
     assert sessions.admit(command(session, beyond, acknowledged=1)) is None
     sessions.check()
 
@@ -97,7 +97,7 @@ def test_a_result_too_large_to_keep_is_replaced_by_an_uncertain_error() -> None:
 
     result = sessions.cache_result(command(session, 1), b"x" * (limits.CACHED_RESULT_MAX + 1))
 
-    assert refusal(result).reason == "size"
+    assert rejection(result).reason == "size"
     assert sessions.admit(command(session, 1)) == result
 
 
@@ -126,9 +126,9 @@ def test_a_session_ends_only_once() -> None:
 
 def test_sessions_beyond_the_limit_are_rejected() -> None:
     sessions = SessionTable()
-    frozen = SessionTable()
-    template = opened(frozen, 1)
-    session_snapshot = frozen.snapshot()[0]
+    snapshot = SessionTable()
+    template = opened(snapshot, 1)
+    session_snapshot = snapshot.snapshot()[0]
     many = [
         type(session_snapshot)(SessionId(template + n), session_snapshot.info, 0, ())
         for n in range(limits.SESSIONS_MAX)

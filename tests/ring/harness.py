@@ -67,7 +67,7 @@ class Harness:
         self.slot = next(s for s in range(SLOTS) if self.order(s)[0] == owner(names[0]))
         self.asks: list[SendRingRequest] = []
         self.done: dict[int, object] = {}
-        self.answers: list[tuple[int, CoordinateResponse]] = []
+        self.responses: list[tuple[int, CoordinateResponse]] = []
 
     def order(self, slot: int) -> Any:
         return self.core.ring.current(slot)
@@ -86,8 +86,10 @@ class Harness:
         effects: StoreEffects = self.core.take()
         self.asks += effects.requests
         self.done |= dict(effects.done)
-        self.answers += [
-            (h, answer) for h, answer in effects.responses if isinstance(answer, CoordinateResponse)
+        self.responses += [
+            (h, response)
+            for h, response in effects.responses
+            if isinstance(response, CoordinateResponse)
         ]
         self.core.check()
 
@@ -98,22 +100,22 @@ class Harness:
         number = self.core.put(self.slot, NAME, value, deadline=deadline, now=self.now, **options)
         self.perform()
         if clocks:
-            self.tell_clocks()
+            self.respond_with_clocks()
         return number
 
-    def tell_clocks(self) -> None:
+    def respond_with_clocks(self) -> None:
         """Respond to every pending clock request."""
         asked = [ask for ask in self.asks if asks_for_clock(ask)]
         self.asks = [ask for ask in self.asks if not asks_for_clock(ask)]
         revision = self.core.ring.revision
         for ask in asked:
             is_read = isinstance(ask.request, KeyReadRequest)
-            answer = (
+            response = (
                 ReplicaResponse(ReplicaCode.OK, revision, 1)
                 if is_read
                 else MultiWriteResponse(ReplicaCode.OK, revision, 1, b"")
             )
-            self.tell(ask, answer)
+            self.respond_to(ask, response)
 
     def get(self, *, one: bool = False) -> int:
         number = self.core.get(
@@ -161,16 +163,16 @@ class Harness:
         at = next(n for n, ask in enumerate(self.asks) if ask.owner.node_id == name)
         return self.asks.pop(at)
 
-    def answer(
+    def respond(
         self, name: str, code: int = ReplicaCode.OK, entry: bytes | None = None, **more: Any
     ) -> SendRingRequest:
         ask = self.take(name)
         revision = more.pop("revision", self.core.ring.revision)
-        self.tell(ask, ReplicaResponse(int(code), revision, 1, entry, **more))
+        self.respond_to(ask, ReplicaResponse(int(code), revision, 1, entry, **more))
         return ask
 
-    def tell(self, ask: SendRingRequest, answer: Any) -> None:
-        self.core.receive(RingResponseReceived(ask.token, answer), self.now)
+    def respond_to(self, ask: SendRingRequest, response: Any) -> None:
+        self.core.receive(RingResponseReceived(ask.token, response), self.now)
         self.perform()
 
     def silent(self, name: str, *, sent: bool = True) -> None:

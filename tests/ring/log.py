@@ -38,8 +38,10 @@ def members(names: str) -> tuple[RingMember, ...]:
     return tuple(found)
 
 
-def proposal(number: int, names: str, gone: tuple[ReplicaOwner, ...] = ()) -> ProposeRingEpoch:
-    return ProposeRingEpoch(number, members(names), gone, digest(members(names), 3))
+def proposal(
+    number: int, names: str, decommissioned: tuple[ReplicaOwner, ...] = ()
+) -> ProposeRingEpoch:
+    return ProposeRingEpoch(number, members(names), decommissioned, digest(members(names), 3))
 
 
 class Log:
@@ -71,8 +73,8 @@ class Log:
         assert self.state is before
         return result
 
-    def propose(self, names: str, gone: tuple[ReplicaOwner, ...] = ()) -> Log:
-        self.done(proposal(self.state.number + 1, names, gone))
+    def propose(self, names: str, decommissioned: tuple[ReplicaOwner, ...] = ()) -> Log:
+        self.done(proposal(self.state.number + 1, names, decommissioned))
         return self
 
     def settle(self, slots: Iterable[int] = range(SLOTS), lossy: Iterable[int] = ()) -> int:

@@ -2,7 +2,7 @@
 
 The ring's log is a single list, which each node applies in order and with a delay, unless it is
 partitioned from the majority. The planner is the real one. `history` records client operations, and
-`judge` checks them.
+`find_violations` checks them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Operation(msgspec.Struct):
     key: bytes
     value: int
     condition: int | None
-    begun: float
+    started_at: float
     left: int = 0
     """The TTL in milliseconds, or 0 for no expiry."""
     deadline: float = inf
@@ -109,15 +109,15 @@ class Simulation:
         seed: int,
         nodes: int = 5,
         *,
-        calm: bool = False,
+        fault_free: bool = False,
         settings: KvSettings = SETTINGS,
     ) -> None:
-        """Create the cluster. If `calm`, no message is lost or late, and no link breaks."""
-        self.calm = calm
+        """Create the cluster. If `fault_free`, no message is lost or late, and no link breaks."""
+        self.fault_free = fault_free
         self._store_settings = settings
         self.random = random.Random(seed)
         self.now = 0.0
-        self.loss = 0.0 if calm else 0.02
+        self.loss = 0.0 if fault_free else 0.02
         self.late = 0.02
         """The fraction of messages that arrive up to 2 s late."""
         self.history: list[Operation] = []
@@ -153,8 +153,8 @@ class Simulation:
         """Record which slots in use have lost a write quorum of their owners."""
         for slot in {slot_of(seed_of(BUCKET), o.key): None for o in self.history}:
             row = self.states[-1].current[slot]
-            living = [o for o in row if self._lives(int(o.node_id, 16) - 1, o.boot)]
-            if len(row) - len(living) >= quorum_size(len(row)):
+            live = [o for o in row if self._lives(int(o.node_id, 16) - 1, o.boot)]
+            if len(row) - len(live) >= quorum_size(len(row)):
                 self._losing.setdefault(slot, self.now)
             elif slot in self._losing:
                 self.losses.setdefault(slot, []).append((self._losing.pop(slot), self.now))
@@ -241,8 +241,8 @@ class Simulation:
             finish = self._pending.pop((number, boot, operation), None)
             if finish is not None:
                 finish(outcome)
-        for handle, answer in effects.responses:
-            self._answer_later(handle, encode(answer))
+        for handle, response in effects.responses:
+            self._respond_later(handle, encode(response))
 
     def _arm(self, number: int, boot: int, core: StoreCore) -> None:
         """Wake a core at its deadline."""
@@ -263,21 +263,21 @@ class Simulation:
         to = int(ask.owner.node_id, 16) - 1
         body = encode(ask.request)
         node = self.nodes[to]
-        answered = [False]
+        responded = [False]
 
         def failed(sent: bool) -> None:
-            if not answered[0] and self._lives(number, boot):
-                answered[0] = True
+            if not responded[0] and self._lives(number, boot):
+                responded[0] = True
                 self._with(
                     number, lambda k, now: k.receive(RingRequestFailed(ask.token, sent), now)
                 )
 
         def received(data: bytes) -> None:
-            if not answered[0] and self._lives(number, boot):
-                answered[0] = True
-                answer = decode_response(data)
+            if not responded[0] and self._lives(number, boot):
+                responded[0] = True
+                response = decode_response(data)
                 self._with(
-                    number, lambda k, now: k.receive(RingResponseReceived(ask.token, answer), now)
+                    number, lambda k, now: k.receive(RingResponseReceived(ask.token, response), now)
                 )
 
         def back(data: bytes) -> None:
@@ -289,12 +289,12 @@ class Simulation:
                 return
             handle, request = self._handle(back), decode_request(body)
             assert not isinstance(request, RingRequestBatch)
-            answer = self._with(
+            response = self._with(
                 to,
                 lambda k, now: k.serve(request, self.nodes[number].id, now, handle),
             )
-            if answer is not None:
-                back(encode(answer))
+            if response is not None:
+                back(encode(response))
 
         if node.core is None and self.random.random() < 0.5:
             self.at(self.now + 0.001, lambda: failed(False))
@@ -302,7 +302,7 @@ class Simulation:
         self.at(self.now + self._delay(), arrive)
         left = ask.deadline - self.nodes[number].now()
         self.at(self.now + max(0.0, left), lambda: failed(True))
-        if not self.calm and self.random.random() < 0.3:
+        if not self.fault_free and self.random.random() < 0.3:
             self.at(self.now + min(left, 0.5), lambda: failed(True))
 
     def _handle(self, back: Callable[[bytes], None]) -> int:
@@ -310,7 +310,7 @@ class Simulation:
         self._backs[self._sequence] = back
         return self._sequence
 
-    def _answer_later(self, handle: int, data: bytes) -> None:
+    def _respond_later(self, handle: int, data: bytes) -> None:
         self._backs.pop(handle)(data)
 
     def _lives(self, number: int, boot: int) -> bool:
@@ -320,7 +320,7 @@ class Simulation:
         return self.side[a] == self.side[b] and self.random.random() >= self.loss
 
     def _delay(self) -> float:
-        if not self.calm and self.late and self.random.random() < self.late:
+        if not self.fault_free and self.late and self.random.random() < self.late:
             return self.random.random() * 2.0
         return 0.0005 + self.random.random() * 0.01
 
@@ -332,8 +332,8 @@ class Simulation:
         if not self._lives(number, boot):
             return
         if self.side[number] == 0 and node.applied < len(self.states) - 1:
-            whole = self.random.random() < 0.05
-            node.applied = len(self.states) - 1 if whole else node.applied + 1
+            in_sync = self.random.random() < 0.05
+            node.applied = len(self.states) - 1 if in_sync else node.applied + 1
             moved = self._moved[node.applied]
             self._with(number, lambda core, now: core.receive(moved, now))
         pause = 0.01 if self.random.random() < 0.9 else 0.5
@@ -501,7 +501,7 @@ def value(entry: object) -> int | None:
 Losses = Mapping[int, Sequence[tuple[float, float]]]
 
 
-def judge(history: list[Operation], losses: Losses | None = None) -> list[str]:
+def find_violations(history: list[Operation], losses: Losses | None = None) -> list[str]:
     """Return the first operation on each key that violates linearizability.
 
     Args:
@@ -521,8 +521,11 @@ def judge(history: list[Operation], losses: Losses | None = None) -> list[str]:
 
 def _line(o: Operation) -> KvOperation:
     """Return an operation in the format of the simulator's checkers."""
-    begun, ended = int(o.begun * SECOND), None if o.ended == inf else int(o.ended * SECOND)
-    line = KvOperation(o.value, o.kind, o.key, "", begun, 0.0, condition=o.condition)
+    started_at, ended = (
+        int(o.started_at * SECOND),
+        None if o.ended == inf else int(o.ended * SECOND),
+    )
+    line = KvOperation(o.value, o.kind, o.key, "", started_at, 0.0, condition=o.condition)
     line.ttl_ms, line.ended_ns = o.left, ended
     match o.result:
         case ConflictError():
@@ -546,7 +549,7 @@ def _line(o: Operation) -> KvOperation:
     return line
 
 
-def judge_times(history: list[Operation]) -> list[str]:
+def find_expiry_violations(history: list[Operation]) -> list[str]:
     """Return the reads that returned a value after its expiry, or missed it before."""
     wrong: list[str] = []
     puts = {o.result: o for o in history if o.kind == "put" and isinstance(o.result, int)}
@@ -556,9 +559,11 @@ def judge_times(history: list[Operation]) -> list[str]:
         put = puts.get(version(o.result))
         if put is None or not put.left:
             continue
-        end = put.begun + put.left / 1000.0
-        if value(o.result) is not None and o.begun > end + LATE_MAX:
-            wrong.append(f"{o.key!r}: a value at {o.begun:.3f}, its time was over at {end:.3f}")
+        end = put.started_at + put.left / 1000.0
+        if value(o.result) is not None and o.started_at > end + LATE_MAX:
+            wrong.append(
+                f"{o.key!r}: a value at {o.started_at:.3f}, its time was over at {end:.3f}"
+            )
         if value(o.result) is None and o.ended < end - EARLY_MAX:
             wrong.append(f"{o.key!r}: no value at {o.ended:.3f}, its time is over at {end:.3f}")
     return wrong

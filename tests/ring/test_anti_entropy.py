@@ -111,11 +111,11 @@ class Harness:
         self.anti_entropy.wake(self.now)
         self.anti_entropy.check()
 
-    def answer(self, answer: Any, kind: type[RingRequest] | None = None) -> Any:
+    def respond(self, response: Any, kind: type[RingRequest] | None = None) -> Any:
         """Respond to the first request, optionally of a given type, and return it."""
         at = next(n for n, ask in enumerate(self.asks) if kind is None or type(ask[2]) is kind)
         transfer, asked, request = self.asks.pop(at)
-        transfer.on_response(asked, answer, self.now)
+        transfer.on_response(asked, response, self.now)
         self.anti_entropy.check()
         return request
 
@@ -170,8 +170,8 @@ def test_fill_ends_after_enough_sources_and_a_wait_for_the_others() -> None:
         ("CompareDigestsRequest", "b"),
         ("CompareDigestsRequest", "c"),
     ]
-    harness.answer(compared(slot))
-    harness.answer(compared(slot))
+    harness.respond(compared(slot))
+    harness.respond(compared(slot))
     assert not harness.replica.is_in_sync(slot)
 
     harness.wait(EXTRA_SOURCES_WAIT - 0.1)
@@ -187,9 +187,9 @@ def test_fill_does_not_wait_for_extra_sources_that_are_down() -> None:
     harness.wait(0.0)
     assert harness.kinds() == [("CompareDigestsRequest", "a"), ("CompareDigestsRequest", "b")]
 
-    harness.answer(compared(slot))
+    harness.respond(compared(slot))
     assert not harness.replica.is_in_sync(slot)
-    harness.answer(compared(slot))
+    harness.respond(compared(slot))
 
     assert harness.replica.is_in_sync(slot)
 
@@ -198,8 +198,8 @@ def test_out_of_sync_replica_is_not_a_source() -> None:
     harness, slot = joining()
     harness.up = "abd"
     harness.wait(0.0)
-    harness.answer(compared(slot))
-    harness.answer(compared(slot, unsynced=(slot,)))
+    harness.respond(compared(slot))
+    harness.respond(compared(slot, unsynced=(slot,)))
 
     harness.wait(EXTRA_SOURCES_WAIT + 1.0)
 
@@ -210,8 +210,8 @@ def test_source_with_an_older_ring_does_not_count() -> None:
     harness, slot = joining()
     harness.up = "abd"
     harness.wait(0.0)
-    harness.answer(compared(slot))
-    harness.answer(CompareDigestsResponse(0, 1, 1, (slot,)))
+    harness.respond(compared(slot))
+    harness.respond(CompareDigestsResponse(0, 1, 1, (slot,)))
 
     assert not harness.replica.is_in_sync(slot)
     harness.wait(0.2)
@@ -225,16 +225,16 @@ def test_differing_slot_is_listed_fetched_and_counted() -> None:
     names = tuple((b"b\0%d" % n, harness.version(1.0)) for n in range(3))
     harness.keep(slot, *map(bytes, (names[0][0], value(names[0][1]))))
 
-    harness.answer(compared(different=(slot,)))
+    harness.respond(compared(different=(slot,)))
     assert isinstance(
-        harness.answer(ListSlotResponse(0, 1000, 1, False, names, True), ListSlotRequest),
+        harness.respond(ListSlotResponse(0, 1000, 1, False, names, True), ListSlotRequest),
         ListSlotRequest,
     )
-    request = harness.answer(
+    request = harness.respond(
         FetchKeysResponse(0, 1000, 1, tuple((name, value(version)) for name, version in names[1:])),
         FetchKeysRequest,
     )
-    harness.answer(compared(slot), CompareDigestsRequest)
+    harness.respond(compared(slot), CompareDigestsRequest)
 
     assert request.names == (names[1][0], names[2][0])
     assert len(harness.replica.store) == 3
@@ -262,17 +262,17 @@ def rejoining() -> tuple[Harness, int]:
 def test_fill_drops_entries_up_to_the_gc_watermark_that_no_source_has() -> None:
     harness, slot = rejoining()
     owner_versions = ((b"b\0old", harness.version(40.0)),)
-    floor = harness.version(10.0)
+    gc_watermark = harness.version(10.0)
 
     for _ in range(2):
-        harness.answer(compared(different=(slot,)), CompareDigestsRequest)
-        harness.answer(
-            ListSlotResponse(0, 1000, 1, False, owner_versions, True, floor), ListSlotRequest
+        harness.respond(compared(different=(slot,)), CompareDigestsRequest)
+        harness.respond(
+            ListSlotResponse(0, 1000, 1, False, owner_versions, True, gc_watermark), ListSlotRequest
         )
 
     assert harness.replica.is_in_sync(slot)
     assert [name for name, _ in harness.replica.store.entries(slot)] == [b"b\0old", b"b\0young"]
-    assert harness.replica.store.gc_watermark(slot) == floor
+    assert harness.replica.store.gc_watermark(slot) == gc_watermark
 
 
 def test_source_with_a_higher_gc_watermark_restarts_the_fill() -> None:
@@ -280,30 +280,30 @@ def test_source_with_a_higher_gc_watermark_restarts_the_fill() -> None:
     everything = tuple((n, version_of(e)) for n, e in harness.replica.store.entries(slot))
     higher = harness.version(10.0)
 
-    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
-    harness.answer(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
-    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
-    harness.answer(
+    harness.respond(compared(different=(slot,)), CompareDigestsRequest)
+    harness.respond(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
+    harness.respond(compared(different=(slot,)), CompareDigestsRequest)
+    harness.respond(
         ListSlotResponse(0, 1000, 1, False, everything[1:], True, higher), ListSlotRequest
     )
     assert not harness.replica.is_in_sync(slot)
 
     harness.wait(0.2)
-    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
-    harness.answer(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
+    harness.respond(compared(different=(slot,)), CompareDigestsRequest)
+    harness.respond(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
     assert harness.replica.is_in_sync(slot)
     assert len(harness.replica.store.names(slot, b"", 9)) == 3
 
 
 def test_fill_keeps_entries_that_are_written_again_during_it() -> None:
     harness, slot = rejoining()
-    floor = harness.version(10.0)
-    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
-    harness.answer(ListSlotResponse(0, 1000, 1, False, (), True, floor), ListSlotRequest)
+    gc_watermark = harness.version(10.0)
+    harness.respond(compared(different=(slot,)), CompareDigestsRequest)
+    harness.respond(ListSlotResponse(0, 1000, 1, False, (), True, gc_watermark), ListSlotRequest)
 
     harness.keep(slot, b"b\0gone", value(harness.version(0.0)))
-    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
-    harness.answer(ListSlotResponse(0, 1000, 1, False, (), True, floor), ListSlotRequest)
+    harness.respond(compared(different=(slot,)), CompareDigestsRequest)
+    harness.respond(ListSlotResponse(0, 1000, 1, False, (), True, gc_watermark), ListSlotRequest)
 
     assert harness.replica.is_in_sync(slot)
     assert [name for name, _ in harness.replica.store.entries(slot)] == [b"b\0gone", b"b\0young"]
@@ -315,24 +315,24 @@ def test_fill_drops_nothing_if_a_source_has_equal_entries() -> None:
     harness.anti_entropy._fills[slot].unconfirmed = harness.anti_entropy._unconfirmed_names(slot)
     assert len(harness.anti_entropy._fills[slot].unconfirmed) == 3
 
-    harness.answer(compared(slot))
-    harness.answer(compared(slot))
+    harness.respond(compared(slot))
+    harness.respond(compared(slot))
 
     assert harness.replica.is_in_sync(slot)
     assert len(harness.replica.store.names(slot, b"", 9)) == 3
 
 
-def pulled(code: int, *, floor_rises: bool = False) -> list[bytes]:
+def pulled(code: int, *, watermark_rises: bool = False) -> list[bytes]:
     """Return the names on node a after it has pulled an old and a recent entry from b."""
     harness = Harness("abc")
     slot = harness.slot("a", "b", "c", first=False)
     harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
     names = (b"b\0old", harness.version(70.0)), (b"b\0young", harness.version(1.0))
     harness.anti_entropy.pull_different(owner("b"), [slot])
-    harness.answer(ListSlotResponse(code, 1000, 1, False, names, True), ListSlotRequest)
-    if floor_rises:
+    harness.respond(ListSlotResponse(code, 1000, 1, False, names, True), ListSlotRequest)
+    if watermark_rises:
         harness.replica.store.raise_gc_watermark(slot, harness.version(50.0))
-    harness.answer(
+    harness.respond(
         FetchKeysResponse(0, 1000, 1, tuple((n, value(v)) for n, v in names)), FetchKeysRequest
     )
     return harness.replica.store.names(slot, b"", 9)
@@ -352,18 +352,18 @@ def test_voting_replica_pulls_no_old_entry_from_an_unsynced_replica() -> None:
     harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
     harness.wait(0.0)
 
-    harness.answer(compared(different=(slot,), unsynced=(slot,)), CompareDigestsRequest)
+    harness.respond(compared(different=(slot,), unsynced=(slot,)), CompareDigestsRequest)
     old = (b"b\0old", harness.version(70.0))
-    harness.answer(
+    harness.respond(
         ListSlotResponse(ReplicaCode.UNSYNCED, 1000, 1, False, (old,), True), ListSlotRequest
     )
-    harness.answer(FetchKeysResponse(0, 1000, 1, ((old[0], value(old[1])),)), FetchKeysRequest)
+    harness.respond(FetchKeysResponse(0, 1000, 1, ((old[0], value(old[1])),)), FetchKeysRequest)
 
     assert harness.replica.store.names(slot, b"", 9) == []
 
 
 def test_response_from_before_a_purge_restores_no_deleted_key() -> None:
-    assert pulled(ReplicaCode.OK, floor_rises=True) == [b"b\0young"]
+    assert pulled(ReplicaCode.OK, watermark_rises=True) == [b"b\0young"]
 
 
 @pytest.mark.parametrize("lost", ["compare", "list", "fetch"])
@@ -373,11 +373,11 @@ def test_request_without_a_response_is_retried(lost: str) -> None:
     harness.wait(0.0)
     listing = ListSlotResponse(0, 1000, 1, False, ((b"b\0k", harness.version(1.0)),), True)
     if lost != "compare":
-        harness.answer(compared(different=(slot,)))
+        harness.respond(compared(different=(slot,)))
         if lost == "fetch":
-            harness.answer(listing)
+            harness.respond(listing)
 
-    harness.answer(None)
+    harness.respond(None)
 
     assert (harness.asks, harness.anti_entropy._busy_slots, harness.anti_entropy._comparing) == (
         [],
@@ -395,8 +395,8 @@ def test_conditional_entry_below_a_promise_is_decided_by_a_ballot() -> None:
     version = harness.version(1.0)
     harness.anti_entropy.pull_different(owner("b"), [slot])
 
-    harness.answer(ListSlotResponse(0, 1000, 1, False, ((b"b\0k", version),), True))
-    harness.answer(FetchKeysResponse(0, 1000, 1, ((b"b\0k", value(version, flags=CONDITIONAL)),)))
+    harness.respond(ListSlotResponse(0, 1000, 1, False, ((b"b\0k", version),), True))
+    harness.respond(FetchKeysResponse(0, 1000, 1, ((b"b\0k", value(version, flags=CONDITIONAL)),)))
 
     assert harness.decided == [b"b\0k"]
     assert len(harness.replica.store) == 0
@@ -419,18 +419,18 @@ def test_pages_are_fetched_no_faster_than_the_transfer_rate() -> None:
         request = harness.asks[0][2]
         names = tuple((b"b\0%d" % n, harness.version(1.0)) for n in range(10))
         if isinstance(request, ListSlotRequest):
-            harness.answer(ListSlotResponse(0, 1000, 1, False, names, True))
+            harness.respond(ListSlotResponse(0, 1000, 1, False, names, True))
         elif isinstance(request, FetchKeysRequest):
             count[request.slot] += 1
             name = request.names[0]
             came.append((harness.now, page))
-            harness.answer(
+            harness.respond(
                 FetchKeysResponse(
                     0, 1000, 1, ((name, value(harness.version(0.0), bytes(page - 27))),)
                 )
             )
         else:
-            harness.answer(None)
+            harness.respond(None)
 
     assert set(count.values()) == {10}
     assert harness.anti_entropy.bytes_pulled == 80 * page
@@ -453,7 +453,7 @@ def test_replicas_are_compared_with_each_owner_in_turn() -> None:
     for _ in range(6):
         harness.wait(7.0)
         seen += [asked.node_id for _, asked, _ in harness.asks]
-        harness.answer(compared())
+        harness.respond(compared())
 
     assert seen == ["b", "c", "d", "b", "c", "d"]
 
@@ -487,13 +487,15 @@ def leaving() -> tuple[Harness, int]:
     return harness, slot
 
 
-def hand_over_begun() -> tuple[Harness, int]:
+def handover_started() -> tuple[Harness, int]:
     harness, slot = leaving()
     harness.asks.clear()
     harness.wait(10.1)
     harness.asks = [ask for ask in harness.asks if isinstance(ask[2], ListSlotRequest)]
     owner_versions = ((b"b\0theirs", version_bytes((1 << 62), 1)),)
-    harness.answer(ListSlotResponse(0, 1000, 1, False, owner_versions, True, harness.version(50.0)))
+    harness.respond(
+        ListSlotResponse(0, 1000, 1, False, owner_versions, True, harness.version(50.0))
+    )
     return harness, slot
 
 
@@ -512,7 +514,7 @@ def test_unowned_slot_is_handed_over_after_a_grace_period() -> None:
 
 def test_hand_over_sends_only_newer_plain_entries_above_the_gc_watermark() -> None:
     """Other keys may have been deleted since, and conditional writes are already on a quorum."""
-    harness, slot = hand_over_begun()
+    harness, slot = handover_started()
 
     assert sorted(name for name, _, _ in harness.handed) == [
         b"b\0deleted",
@@ -532,7 +534,7 @@ def test_hand_over_remembers_no_names_that_only_the_owner_has() -> None:
     harness.wait(10.1)
     for page in range(3):
         name = b"b\0theirs %d" % page
-        harness.answer(
+        harness.respond(
             ListSlotResponse(0, 1000, 1, False, ((name, version_bytes(1, 1)),), False),
             ListSlotRequest,
         )
@@ -547,21 +549,21 @@ def test_expired_entry_is_handed_over_as_a_tombstone() -> None:
     harness.now += 6.0
     harness.asks.clear()
     harness.wait(4.2)
-    harness.answer(ListSlotResponse(0, 1000, 1, False, (), True), ListSlotRequest)
+    harness.respond(ListSlotResponse(0, 1000, 1, False, (), True), ListSlotRequest)
 
     [ending] = [entry for name, entry, _ in harness.handed if name == b"b\0ending"]
     assert is_tombstone(ending)
 
 
 def test_failed_hand_over_keeps_the_slot_and_is_retried() -> None:
-    harness, slot = hand_over_begun()
+    harness, slot = handover_started()
     for n, (_, _, transfer) in enumerate(harness.handed):
         transfer.entry_written(n > 0, harness.now)
     assert slot in harness.replica.store.slots()
 
     harness.asks.clear()
     harness.wait(10.1)
-    harness.answer(ListSlotResponse(0, 1000, 1, equal=True), ListSlotRequest)
+    harness.respond(ListSlotResponse(0, 1000, 1, equal=True), ListSlotRequest)
 
     assert harness.replica.store.slots() == ()
 
@@ -571,7 +573,7 @@ def test_no_hand_over_to_an_owner_whose_replica_is_out_of_sync() -> None:
     harness.asks.clear()
     harness.wait(10.1)
 
-    harness.answer(ListSlotResponse(ReplicaCode.UNSYNCED, 1000, 1, equal=True), ListSlotRequest)
+    harness.respond(ListSlotResponse(ReplicaCode.UNSYNCED, 1000, 1, equal=True), ListSlotRequest)
 
     assert harness.handed == []
     assert slot in harness.replica.store.slots()
@@ -613,15 +615,15 @@ def test_old_tombstones_are_purged_when_every_owner_has_them() -> None:
     ]
     assert sum(harness.replica.store.tombstones.values()) == 2
 
-    request = harness.answer(ReplicaResponse(0, 1000, 1))
+    request = harness.respond(ReplicaResponse(0, 1000, 1))
     assert [name for name, _ in request.entries] == [b"b\0old"]
     assert sum(harness.replica.store.tombstones.values()) == 2
-    harness.answer(ReplicaResponse(0, 1000, 1))
+    harness.respond(ReplicaResponse(0, 1000, 1))
 
     assert harness.replica.store.get(slot, b"b\0old", 0) is None
     assert sum(harness.replica.store.tombstones.values()) == 1
     assert {kind for kind, _ in harness.kinds()} == {"PurgeTombstonesRequest"}
-    purge = harness.answer(None)
+    purge = harness.respond(None)
     assert isinstance(purge, PurgeTombstonesRequest)
     assert purge.names == ((b"b\0old", request.entries[0][1][:16]),)
 
@@ -648,8 +650,8 @@ def test_tombstone_that_an_owner_may_lack_is_kept(code: int | None) -> None:
     harness, _ = with_tombstones({b"b\0old": WINDOW})
     harness.wait(PURGE_INTERVAL)
 
-    harness.answer(ReplicaResponse(0, 1000, 1))
-    harness.answer(None if code is None else ReplicaResponse(code, 1000, 1))
+    harness.respond(ReplicaResponse(0, 1000, 1))
+    harness.respond(None if code is None else ReplicaResponse(code, 1000, 1))
 
     assert sum(harness.replica.store.tombstones.values()) == 1
     assert harness.asks == []
@@ -672,7 +674,7 @@ def test_no_purge_while_an_owner_is_down_or_owners_change() -> None:
     harness.change_ring("abcd")
     assert len(harness.replica.ring.replica_sets[slot]) == 2
     for _ in "bc":
-        harness.answer(ReplicaResponse(0, 1000, 1), StoreTombstonesRequest)
+        harness.respond(ReplicaResponse(0, 1000, 1), StoreTombstonesRequest)
     assert sum(harness.replica.store.tombstones.values()) == 1
     assert PurgeTombstonesRequest not in [type(request) for _, _, request in harness.asks]
 
@@ -700,7 +702,7 @@ def test_purge_keeps_a_version_written_during_it() -> None:
     harness.keep(slot, b"b\0old", newer)
 
     for _ in range(2):
-        harness.answer(ReplicaResponse(0, 1000, 1))
+        harness.respond(ReplicaResponse(0, 1000, 1))
 
     kept = harness.replica.store.get(slot, b"b\0old", 0)
     assert version_of(kept) == version_of(newer)

@@ -144,11 +144,11 @@ def test_expired_entry_becomes_a_tombstone_of_the_same_version(entry: bytes, now
     st.lists(st.tuples(st.integers(0, 1 << 40), st.integers(0, 2000)), max_size=5),
 )
 def test_ttl_survives_any_number_of_hops_between_clocks(
-    left: int, begun: int, hops: list[tuple[int, int]]
+    left: int, started_at: int, hops: list[tuple[int, int]]
 ) -> None:
     """Each hop stores the entry for a while, and the clocks differ arbitrarily."""
-    entry = from_wire(pack_entry(version_bytes(1, 1), expiry=left, flags=0, value=b"v"), begun)
-    clock, spent = begun, 0
+    entry = from_wire(pack_entry(version_bytes(1, 1), expiry=left, flags=0, value=b"v"), started_at)
+    clock, spent = started_at, 0
     for other, stay in hops:
         clock, spent = clock + stay, spent + stay
         if is_tombstone(expire_if_due(entry, clock)):

@@ -131,7 +131,7 @@ def test_joint_slots_do_not_keep_older_epochs() -> None:
         (proposal(2, "aab"), "RejectedError", "bad_request"),
         (proposal(2, "a0b"), "RejectedError", "bad_request"),
         (ProposeRingEpoch(2, members("abc"), (), 5), "RejectedError", "bad_request"),
-        (proposal(2, "abc", gone=(owner("a"),)), "RejectedError", "bad_request"),
+        (proposal(2, "abc", decommissioned=(owner("a"),)), "RejectedError", "bad_request"),
         (
             ProposeRingEpoch(2, (RingMember(NodeId("a"), BootId(1), 17),)),
             "RejectedError",
@@ -196,7 +196,7 @@ def test_older_boot_cannot_replace_a_newer_owner_that_is_no_member() -> None:
 
 
 def test_member_that_left_is_decommissioned_until_no_slot_refers_to_it() -> None:
-    log = Log().propose("abcd").propose("abc", gone=(owner("d"), owner("z")))
+    log = Log().propose("abcd").propose("abc", decommissioned=(owner("d"), owner("z")))
     assert log.state.decommissioned == {owner("d"): DecommissionReason.LEFT}
 
     log.settle()
@@ -258,7 +258,7 @@ def test_settle_skips_slots_that_are_not_joint_or_have_changed() -> None:
 
 
 def test_lossy_settle_reports_what_is_lost() -> None:
-    log = Log().propose("abc").propose("c", gone=(owner("a"), owner("b")))
+    log = Log().propose("abc").propose("c", decommissioned=(owner("a"), owner("b")))
     slot = log.state.joint()[0]
 
     log.settle([slot], lossy=[slot, 1023])
@@ -281,8 +281,12 @@ def test_paused_ring_settles_slots_and_rejects_proposals() -> None:
     log.done(ResumeRing())
     log.propose("abc")
 
-    pause_notes = [note for note in log.diagnostics if isinstance(note, RingPaused | RingResumed)]
-    assert pause_notes == [RingPaused("operator"), RingResumed()]
+    pause_diagnostics = [
+        diagnostic
+        for diagnostic in log.diagnostics
+        if isinstance(diagnostic, RingPaused | RingResumed)
+    ]
+    assert pause_diagnostics == [RingPaused("operator"), RingResumed()]
 
 
 # Random commands.
@@ -337,12 +341,12 @@ steps = st.lists(
 
 def command_of(step: tuple[str, object, object], state: RingState) -> RingCommand:
     match step:
-        case ("propose", str(names), tuple(gone)):
-            return proposal(state.number + 1, names, gone)
+        case ("propose", str(names), tuple(decommissioned)):
+            return proposal(state.number + 1, names, decommissioned)
         case ("settle", bytes(slots), int(age)):
             return SettleSlots(slots, Revision(state.revision - age))
-        case ("decommissioned", tuple(gone), None):
-            return DecommissionOwners(gone)
+        case ("decommissioned", tuple(decommissioned), None):
+            return DecommissionOwners(decommissioned)
         case ("pause", bool(on), None):
             return PauseRing("operator") if on else ResumeRing()
     raise AssertionError(step)
@@ -439,13 +443,13 @@ def test_state_with_too_few_slots_is_rejected(field: int) -> None:
 
 
 LAST = Log().propose("abcd").propose("ab2cde").state
-FROZEN = encode_state(LAST)
+ENCODED = encode_state(LAST)
 
 
 @given(st.data())
 @settings(max_examples=60, deadline=None)
 def test_corrupt_bytes_are_a_protocol_error_or_another_state(data: st.DataObject) -> None:
-    whole = bytearray(FROZEN)
+    whole = bytearray(ENCODED)
     at = data.draw(st.integers(0, 200) | st.integers(0, len(whole) - 1))
     whole[at] ^= data.draw(st.integers(1, 255))
     cut = data.draw(st.integers(0, len(whole)) | st.just(len(whole)))

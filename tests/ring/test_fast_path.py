@@ -51,24 +51,24 @@ def non_owner() -> Harness:
     return harness
 
 
-def answer_read(harness: Harness, *entries: bytes | None, revision: int | None = None) -> None:
+def respond_to_read(harness: Harness, *entries: bytes | None, revision: int | None = None) -> None:
     """Respond to the first read request with these entries."""
     ask = harness.asks.pop(0)
     assert isinstance(ask.request, MultiReadRequest)
     known = harness.core.ring.revision if revision is None else revision
     heads = tuple(head_of(entry) for entry in entries)
-    harness.tell(
+    harness.respond_to(
         ask,
         MultiReadResponse(ReplicaCode.OK, known, 1, heads, entries if ask.request.entries else ()),
     )
 
 
-def answer_write(harness: Harness, *codes: int, revision: int | None = None) -> None:
+def respond_to_write(harness: Harness, *codes: int, revision: int | None = None) -> None:
     """Respond to the first write request."""
     ask = harness.asks.pop(0)
     assert isinstance(ask.request, MultiWriteRequest)
     known = harness.core.ring.revision if revision is None else revision
-    harness.tell(ask, MultiWriteResponse(ReplicaCode.OK, known, 1, bytes(codes)))
+    harness.respond_to(ask, MultiWriteResponse(ReplicaCode.OK, known, 1, bytes(codes)))
 
 
 def kinds(harness: Harness) -> list[str]:
@@ -109,7 +109,7 @@ def test_read_at_an_owner_completes_when_another_owner_has_the_same_version(
     [ask] = harness.asks
     assert isinstance(ask.request, MultiReadRequest)
     assert (ask.request.names, ask.request.entries) == (((harness.slot, NAME),), 0)
-    answer_read(harness, data)
+    respond_to_read(harness, data)
 
     assert harness.done == {number: data}
     assert harness.core.in_flight == 0
@@ -123,9 +123,9 @@ def test_read_at_a_non_owner_asks_one_owner_for_the_entry_and_one_for_its_versio
     assert sorted(request.entries for request in requests) == [0, 1]
     assert len({ask.owner for ask in harness.asks}) == 2
     harness.asks.reverse()  # The order of responses must not matter.
-    answer_read(harness, entry(5))
+    respond_to_read(harness, entry(5))
     assert harness.done == {}
-    answer_read(harness, entry(5))
+    respond_to_read(harness, entry(5))
 
     assert harness.done == {number: entry(5)}
 
@@ -135,7 +135,7 @@ def test_read_at_a_non_owner_at_level_one_asks_one_owner() -> None:
 
     number = harness.get(one=True)
     assert kinds(harness) == ["MultiReadRequest"]
-    answer_read(harness, entry(5))
+    respond_to_read(harness, entry(5))
 
     assert harness.done == {number: entry(5)}
 
@@ -170,7 +170,7 @@ def test_many_keys_are_read_with_two_requests_and_undecided_if_replicas_differ()
         if long in [name for _, name in ask.request.names[: len(sent)]]:
             sent.pop()  # The page has no room for it.
         heads = tuple(map(head_of, entries))
-        harness.tell(
+        harness.respond_to(
             ask, MultiReadResponse(ReplicaCode.OK, core.ring.revision, 1, heads, tuple(sent))
         )
 
@@ -193,7 +193,7 @@ def test_reads_of_one_turn_are_batched_and_spread_over_the_owners() -> None:
     asked = [ask.request.names for ask in harness.asks if isinstance(ask.request, MultiReadRequest)]
     assert [len(names) for names in asked] == [128, 72, 128, 72]
     for names in asked:
-        answer_read(harness, *[entry(5)] * len(names))
+        respond_to_read(harness, *[entry(5)] * len(names))
     assert harness.done == dict.fromkeys(numbers, entry(5))
 
 
@@ -211,7 +211,7 @@ def test_reads_beyond_one_page_of_the_response_fall_back() -> None:
         ask = harness.asks.pop(0)
         assert isinstance(ask.request, MultiReadRequest)
         heads = (head_of(entry(5)),) * len(ask.request.names)
-        harness.tell(
+        harness.respond_to(
             ask,
             MultiReadResponse(ReplicaCode.OK, harness.core.ring.revision, 1, heads, (entry(5),)),
         )
@@ -224,42 +224,42 @@ def test_reads_beyond_one_page_of_the_response_fall_back() -> None:
 
 
 def has_another_version(harness: Harness) -> None:
-    answer_read(harness, entry(7))
+    respond_to_read(harness, entry(7))
 
 
 def has_no_vote(harness: Harness) -> None:
-    harness.tell(
+    harness.respond_to(
         harness.asks.pop(0),
         MultiReadResponse(ReplicaCode.OK, harness.core.ring.revision, 1, (b"",)),
     )
 
 
-def answers_too_few_names(harness: Harness) -> None:
-    harness.tell(
+def returns_too_few_names(harness: Harness) -> None:
+    harness.respond_to(
         harness.asks.pop(0), MultiReadResponse(ReplicaCode.OK, harness.core.ring.revision, 1, ())
     )
 
 
 def is_another_boot(harness: Harness) -> None:
-    harness.tell(
+    harness.respond_to(
         harness.asks.pop(0), ReplicaResponse(ReplicaCode.WRONG_BOOT, harness.core.ring.revision, 1)
     )
 
 
-def does_not_answer(harness: Harness) -> None:
+def does_not_respond(harness: Harness) -> None:
     harness.silent(harness.asks[0].owner.node_id)
 
 
-def answers_after_a_write_here(harness: Harness) -> None:
+def responds_after_a_local_write(harness: Harness) -> None:
     harness.core.replica.store.apply(harness.slot, NAME, entry(9))
-    answer_read(harness, entry(5))
+    respond_to_read(harness, entry(5))
 
 
-def answers_after_the_slot_changed(harness: Harness) -> None:
+def responds_after_the_slot_changed(harness: Harness) -> None:
     revision = harness.core.ring.revision
     harness.propose("abd")
     assert harness.core.ring.positions[harness.slot] > revision
-    answer_read(harness, entry(5), revision=revision)
+    respond_to_read(harness, entry(5), revision=revision)
 
 
 @pytest.mark.parametrize(
@@ -267,11 +267,11 @@ def answers_after_the_slot_changed(harness: Harness) -> None:
     [
         has_another_version,
         has_no_vote,
-        answers_too_few_names,
+        returns_too_few_names,
         is_another_boot,
-        does_not_answer,
-        answers_after_a_write_here,
-        answers_after_the_slot_changed,
+        does_not_respond,
+        responds_after_a_local_write,
+        responds_after_the_slot_changed,
     ],
 )
 def test_inconclusive_read_falls_back_and_compares_entries(
@@ -294,8 +294,8 @@ def test_read_at_a_non_owner_falls_back_if_the_owners_differ(entry_first: bool) 
     harness.get()
     harness.asks.sort(key=lambda ask: bool(ask.request.entries) is not entry_first)  # type: ignore[attr-defined]
 
-    answer_read(harness, entry(5))
-    answer_read(harness, entry(6))
+    respond_to_read(harness, entry(5))
+    respond_to_read(harness, entry(6))
 
     assert harness.done == {}
     assert {*kinds(harness)} == {"KeyReadRequest"}
@@ -309,7 +309,7 @@ def test_read_falls_back_if_the_value_expires_during_it() -> None:
     harness.get()
     harness.now += 0.03
 
-    answer_read(harness, to_wire(data, at))
+    respond_to_read(harness, to_wire(data, at))
 
     assert harness.done == {}
     assert kinds(harness) == ["KeyReadRequest"]
@@ -325,9 +325,11 @@ def test_slow_read_is_hedged_and_the_first_response_completes_it() -> None:
     second = next(ask for ask in harness.asks if ask is not first)
     assert isinstance(second.request, KeyReadRequest)
     assert first.owner != second.owner
-    answer_read(harness, entry(5))
+    respond_to_read(harness, entry(5))
     assert harness.done == {number: entry(5)}
-    harness.tell(second, ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, 1, entry(6)))
+    harness.respond_to(
+        second, ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, 1, entry(6))
+    )
     assert harness.done == {number: entry(5)}
     assert harness.core.in_flight == 0
 
@@ -339,7 +341,7 @@ def test_hedge_delay_adapts_to_the_usual_latency() -> None:
         harness.get()
         harness.wait(seconds)
         asked = kinds(harness)
-        answer_read(harness, entry(5))
+        respond_to_read(harness, entry(5))
         harness.asks.clear()
         return asked
 
@@ -361,11 +363,13 @@ def test_late_response_does_not_complete_a_read_twice() -> None:
     [first] = harness.asks
     harness.wait(0.06)
     second = next(ask for ask in harness.asks if ask is not first)
-    harness.tell(second, ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, 1, entry(5)))
+    harness.respond_to(
+        second, ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, 1, entry(5))
+    )
     assert harness.done == {number: entry(5)}
     harness.done.clear()
 
-    answer_read(harness, entry(5))
+    respond_to_read(harness, entry(5))
 
     assert harness.done == {}
     assert harness.core.in_flight == 0
@@ -382,10 +386,10 @@ def test_write_at_an_owner_is_stored_locally_and_completes_with_the_first_respon
     data = harness.core.replica.store.get(harness.slot, NAME, 0)
     assert data is not None
     assert harness.done == {}
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness, ReplicaCode.OK)
 
     assert harness.done == {number: version_to_int(version_of(data))}
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness, ReplicaCode.OK)
     assert harness.core.in_flight == 0
 
 
@@ -394,12 +398,12 @@ def test_write_at_a_non_owner_needs_two_acknowledgements_or_one_at_level_one() -
 
     number, one = harness.put(), harness.put(consistency_one=True)
     assert len(harness.asks) == 6
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness, ReplicaCode.OK)
     assert harness.done == {}
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [number]
     harness.asks.pop(0)
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [number, one]
 
 
@@ -410,7 +414,7 @@ def test_write_at_level_one_at_an_owner_completes_immediately_and_is_sent_to_all
 
     assert isinstance(harness.done[number], int)
     assert harness.asked == ["b", "c"]
-    answer_write(harness, ReplicaCode.FULL)
+    respond_to_write(harness, ReplicaCode.FULL)
     assert kinds(harness) == ["MultiWriteRequest"]
 
 
@@ -430,7 +434,7 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
             )
 
     harness.perform()
-    harness.tell_clocks()
+    harness.respond_with_clocks()
 
     sent = [
         [len(data) - HEADER_SIZE for _, _, data in ask.request.entries]
@@ -461,17 +465,17 @@ def test_write_gets_its_clocks_with_responses_to_other_writes() -> None:
         now=harness.now,
     )
 
-    answer_write(
+    respond_to_write(
         harness
     )  # b's clock releases the first write and triggers a clock request for the second.
 
     sent = [ask.request for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)][1:]
     assert [len(request.entries) for request in sent] == [1, 1]
-    answer_write(harness)
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness)
+    respond_to_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [first]
     harness.asks.pop(0)
-    answer_write(harness, ReplicaCode.OK)
+    respond_to_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [first, second]
 
 
@@ -481,12 +485,12 @@ def test_clock_of_an_owner_that_may_lack_a_write_does_not_count(code: int) -> No
     harness.put(clocks=False)
     revision = harness.core.ring.revision
 
-    for answer in (
+    for response in (
         MultiWriteResponse(code, revision, 1, b""),
         MultiWriteResponse(ReplicaCode.OK, revision + 1, 1, b""),
     ):
         assert not any(getattr(ask.request, "entries", ()) for ask in harness.asks)
-        harness.tell(harness.asks.pop(0), answer)
+        harness.respond_to(harness.asks.pop(0), response)
 
     assert "KeyReadRequest" in kinds(harness)
     assert not {"KeyWriteRequest", "MultiWriteRequest"} & {*kinds(harness)}
@@ -497,7 +501,7 @@ def test_write_finishes_if_its_owners_go_down_after_sending_their_clocks() -> No
     number = harness.put(clocks=False)
     harness.up("a")
 
-    answer_write(harness)
+    respond_to_write(harness)
 
     assert isinstance(harness.done[number], NoQuorumError)
 
@@ -506,7 +510,7 @@ def test_newer_version_at_an_owner_acknowledges_a_write() -> None:
     harness = owner_with()
     number = harness.put()
 
-    answer_write(harness, ReplicaCode.NEWER_VERSION)
+    respond_to_write(harness, ReplicaCode.NEWER_VERSION)
 
     data = harness.core.replica.store.get(harness.slot, NAME, 0)
     assert harness.done == {number: version_to_int(version_of(data))}
@@ -519,7 +523,7 @@ def test_rejected_write_falls_back_with_the_same_version(code: int) -> None:
     first = harness.asks[0].request
     assert isinstance(first, MultiWriteRequest)
 
-    answer_write(harness, code)
+    respond_to_write(harness, code)
 
     again = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert [request.entry for request in again] == [first.entries[0][2]] * 2
@@ -549,7 +553,7 @@ def test_write_falls_back_if_its_slot_has_changed() -> None:
     revision = harness.core.ring.revision
     harness.propose("abd")
 
-    answer_write(harness, ReplicaCode.OK, revision=revision)
+    respond_to_write(harness, ReplicaCode.OK, revision=revision)
 
     assert harness.done == {}
     assert "KeyWriteRequest" in kinds(harness)
@@ -564,7 +568,7 @@ def test_write_without_acknowledgements_is_retried_and_then_uncertain() -> None:
 
     assert kinds(harness) == ["MultiWriteRequest"] * 3 + ["KeyWriteRequest"] * 3
     for ask in asked:  # Only responses to the `PutOperation` count now.
-        harness.tell(
+        harness.respond_to(
             ask, MultiWriteResponse(ReplicaCode.OK, harness.core.ring.revision, 1, bytes(1))
         )
     assert harness.done == {}
@@ -658,9 +662,9 @@ def test_batch_collected_before_the_slot_changed_falls_back(kind: str) -> None:
 
     assert {ask.request.revision for ask in harness.asks} == {before}
     if kind == "get":
-        answer_read(harness, entry(5))
+        respond_to_read(harness, entry(5))
     else:
-        answer_write(harness, ReplicaCode.OK)
+        respond_to_write(harness, ReplicaCode.OK)
     assert harness.done == {}
     assert {"KeyReadRequest", "KeyWriteRequest"} & {*kinds(harness)}
 
@@ -674,9 +678,9 @@ def test_cancelled_operation_is_forgotten(kind: str) -> None:
 
     assert harness.core.in_flight == 0
     if kind == "get":
-        answer_read(harness, entry(5))
+        respond_to_read(harness, entry(5))
     else:
-        answer_write(harness, ReplicaCode.OK)
+        respond_to_write(harness, ReplicaCode.OK)
     assert harness.done == {}
 
 
@@ -689,10 +693,10 @@ def test_heads_are_returned_only_where_the_replica_has_a_vote() -> None:
     replica, revision = harness.core.replica, harness.core.ring.revision
 
     def heads(asked: int) -> tuple[int, tuple[bytes, ...]]:
-        answer = replica.serve(MultiReadRequest(1, asked, 1, names), harness.now)
-        assert isinstance(answer, MultiReadResponse)
-        assert answer.entries == ()
-        return answer.code, answer.heads
+        response = replica.serve(MultiReadRequest(1, asked, 1, names), harness.now)
+        assert isinstance(response, MultiReadResponse)
+        assert response.entries == ()
+        return response.code, response.heads
 
     assert heads(revision) == (ReplicaCode.OK, (head_of(entry(5)), head_of(None)))
     assert heads(revision + 1) == (ReplicaCode.BEHIND, (b"", b""))
@@ -713,13 +717,13 @@ def test_entries_are_returned_up_to_one_page() -> None:
             store.apply(harness.slot, name, entry(5, bytes(limits.KV_PAGE_BYTES // 2)))
     revision = harness.core.ring.revision
 
-    answer = harness.core.replica.serve(
+    response = harness.core.replica.serve(
         MultiReadRequest(1, revision, 1, tuple(names), 4), harness.now
     )
 
-    assert isinstance(answer, MultiReadResponse)
-    assert len(answer.heads) == 4
-    assert [data is not None for data in answer.entries] == [True, False]
+    assert isinstance(response, MultiReadResponse)
+    assert len(response.heads) == 4
+    assert [data is not None for data in response.entries] == [True, False]
 
 
 def test_each_write_of_a_batch_has_its_own_code() -> None:
@@ -728,9 +732,9 @@ def test_each_write_of_a_batch_has_its_own_code() -> None:
 
     def codes(asked: int, *names: bytes) -> tuple[int, list[int]]:
         entries = tuple((harness.slot, name, entry(4)) for name in names)
-        answer = replica.serve(MultiWriteRequest(1, asked, 1, entries), harness.now)
-        assert isinstance(answer, MultiWriteResponse)
-        return answer.code, [*answer.codes]
+        response = replica.serve(MultiWriteRequest(1, asked, 1, entries), harness.now)
+        assert isinstance(response, MultiWriteResponse)
+        return response.code, [*response.codes]
 
     new = b"b\0new"
     assert codes(revision, NAME, new) == (

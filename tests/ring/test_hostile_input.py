@@ -39,12 +39,12 @@ def test_no_request_or_response_crashes_the_core(seed: int) -> None:
     harness = Harness(fast_path=rng.random() < 0.5)
     core = harness.core
     fields = store_fields(rng, core, harness.slot, [NAME, b"b\0l", b"b\0m"])
-    nonsense = MessageFuzzer(rng, lambda: [core.ring.revision, core.me.boot, harness.slot], fields)
+    fuzzer = MessageFuzzer(rng, lambda: [core.ring.revision, core.me.boot, harness.slot], fields)
     core.check = lambda: None  # type: ignore[method-assign]  # It is slow.
     for _ in range(60):
         _use(rng, harness)
         try:
-            request = decode_request(encode(nonsense.of(AnyRingRequest)))
+            request = decode_request(encode(fuzzer.of(AnyRingRequest)))
             assert not isinstance(request, RingRequestBatch)
             core.serve(request, NodeId(rng.choice("bcz")), harness.now, 1)
         except RemoteProtocolError:
@@ -52,11 +52,11 @@ def test_no_request_or_response_crashes_the_core(seed: int) -> None:
         harness.perform()
         for ask in harness.asks:
             try:
-                answer = decode_response(encode(nonsense.of(AnyRingResponse)))
+                response = decode_response(encode(fuzzer.of(AnyRingResponse)))
             except RemoteProtocolError:
                 core.receive(RingRequestFailed(ask.token, True), harness.now)
             else:
-                core.receive(RingResponseReceived(ask.token, answer), harness.now)
+                core.receive(RingResponseReceived(ask.token, response), harness.now)
         harness.asks.clear()
         harness.perform()
         harness.wait(rng.choice([0.0, 0.1, 6.0]))
@@ -70,12 +70,12 @@ def test_no_request_or_response_crashes_the_core(seed: int) -> None:
         if isinstance(ask.request, KeyWriteRequest | MultiWriteRequest):
             stamp, revision = core.stamp(), core.ring.revision
             is_single = isinstance(ask.request, KeyWriteRequest)
-            answer = (
+            response = (
                 ReplicaResponse(0, revision, stamp)
                 if is_single
                 else MultiWriteResponse(0, revision, stamp, b"\0")
             )
-            core.receive(RingResponseReceived(ask.token, answer), harness.now)
+            core.receive(RingResponseReceived(ask.token, response), harness.now)
     harness.perform()
     assert isinstance(harness.done[number], int)
     StoreCore.check(core)
@@ -148,7 +148,7 @@ def test_a_repair_ends_after_a_response_that_violates_the_protocol(kind: str) ->
         harness.asks.remove(listing)
         stamp, revision = core.stamp(), core.ring.revision
         names = ((NAME, version_bytes(0, 0)),) if kind == "repeated" else ()
-        harness.tell(
+        harness.respond_to(
             listing,
             FetchKeysResponse(0, revision, stamp, ((NAME, entry(1)),))
             if kind == "entries"

@@ -71,9 +71,9 @@ class Group:
                 self.results += [result for _, result in effects.done]
                 for ask in effects.requests:
                     other = self.cores[ask.owner.node_id]
-                    answer = other.serve(ask.request, NodeId(name), self.now, 0)
-                    assert answer is not None
-                    core.receive(RingResponseReceived(ask.token, answer), self.now)
+                    response = other.serve(ask.request, NodeId(name), self.now, 0)
+                    assert response is not None
+                    core.receive(RingResponseReceived(ask.token, response), self.now)
 
 
 @pytest.mark.slow

@@ -59,7 +59,7 @@ def test_write_goes_to_all_owners_and_completes_at_two_of_three() -> None:
     number = harness.put()
     assert harness.asked == ["b", "c"]
     assert harness.done == {}
-    harness.answer("c")
+    harness.respond("c")
 
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
     assert harness.done == {number: version_to_int(version_of(kept))}
@@ -79,16 +79,16 @@ def test_write_learns_the_clocks_of_a_quorum_before_it_chooses_its_version() -> 
     number = harness.put(clocks=False)
 
     assert all(asks_for_clock(ask) for ask in harness.asks)
-    harness.tell(harness.take("b"), ReplicaResponse(ReplicaCode.UNSYNCED, 1, FUTURE + 10))
+    harness.respond_to(harness.take("b"), ReplicaResponse(ReplicaCode.UNSYNCED, 1, FUTURE + 10))
     assert all(asks_for_clock(ask) for ask in harness.asks), "an out-of-sync replica does not count"
-    harness.tell(
+    harness.respond_to(
         harness.take("c"), ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, FUTURE)
     )
 
     written = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert len(written) == 2
     assert {stamp_of(request.entry) > FUTURE for request in written} == {True}
-    harness.answer("b")
+    harness.respond("b")
     assert isinstance(harness.done[number], int)
 
 
@@ -98,7 +98,7 @@ def test_write_below_a_newer_version_is_acknowledged_and_never_written_again() -
     number = harness.put()
     version = version_to_int(version_of(harness.core.replica.store.get(harness.slot, NAME, 0)))
 
-    harness.answer("b", ReplicaCode.NEWER_VERSION, entry(FUTURE)[:HEADER_SIZE])
+    harness.respond("b", ReplicaCode.NEWER_VERSION, entry(FUTURE)[:HEADER_SIZE])
 
     assert harness.done == {number: version}
     assert harness.asked == ["c"]
@@ -109,7 +109,7 @@ def test_repeated_version_replaces_no_newer_one() -> None:
     known = Version(5 << 64 | 1)
     number = harness.put(version=known)
 
-    harness.answer("b", ReplicaCode.NEWER_VERSION, entry(FUTURE)[:HEADER_SIZE])
+    harness.respond("b", ReplicaCode.NEWER_VERSION, entry(FUTURE)[:HEADER_SIZE])
 
     assert harness.done == {number: known}
 
@@ -138,7 +138,7 @@ def test_unacknowledged_write_is_uncertain_and_reports_its_version() -> None:
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.put()
     name = harness.asks[0].owner.node_id
-    harness.answer(name)
+    harness.respond(name)
 
     harness.wait(2.1)
 
@@ -155,7 +155,7 @@ def test_write_that_all_owners_rejected_after_a_restart_had_no_effect() -> None:
     number = harness.put(consistency_one=True)
 
     for name in list(harness.asked):
-        harness.answer(name, ReplicaCode.WRONG_BOOT)
+        harness.respond(name, ReplicaCode.WRONG_BOOT)
 
     assert isinstance(harness.done[number], NoQuorumError)
     assert "try again soon" in str(harness.done[number])
@@ -169,7 +169,7 @@ def test_write_stored_by_an_owner_of_a_changed_slot_is_uncertain(end: str) -> No
     number = harness.put()
     names = list(harness.asked)
     for name in names:
-        harness.answer(name, ReplicaCode.NEWER_SLOT, revision=2)
+        harness.respond(name, ReplicaCode.NEWER_SLOT, revision=2)
     assert harness.done == {}
 
     if end == "down":
@@ -190,7 +190,7 @@ def test_unresponsive_owner_is_retried_while_it_is_up() -> None:
     harness.wait(0.03)
 
     assert harness.asked == ["b", "c"]
-    harness.answer("b")
+    harness.respond("b")
     assert isinstance(harness.done[number], int)
 
 
@@ -224,7 +224,7 @@ def test_read_asks_the_fewest_owners_first() -> None:
 
     number = harness.get()
     [ask] = harness.asks
-    harness.answer(ask.owner.node_id, entry=entry(5))
+    harness.respond(ask.owner.node_id, entry=entry(5))
 
     assert harness.done == {number: entry(5)}
     assert isinstance(ask.request, KeyReadRequest)
@@ -245,7 +245,7 @@ def test_read_repairs_differing_replicas_before_it_completes() -> None:
     number = harness.get()
     [ask] = harness.asks
 
-    harness.answer(ask.owner.node_id, entry=entry(7))
+    harness.respond(ask.owner.node_id, entry=entry(7))
 
     # The local replica was stale. After read repair, two owners have the newest entry.
     assert harness.done == {number: entry(7)}
@@ -259,13 +259,13 @@ def test_value_that_has_expired_at_one_owner_expires_at_a_quorum_before_the_resp
     number = harness.get()
 
     [ask] = harness.asks
-    harness.answer(ask.owner.node_id, entry=entry(5, left=1))
+    harness.respond(ask.owner.node_id, entry=entry(5, left=1))
 
     assert harness.done == {}
     written = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert written
     assert all(is_tombstone(request.entry) for request in written)
-    harness.answer(ask.owner.node_id)
+    harness.respond(ask.owner.node_id)
     assert [*harness.done] == [number]
 
 
@@ -293,12 +293,12 @@ def test_repair_rejected_for_a_promise_is_finally_decided_by_a_ballot() -> None:
             harness.wait(0.005)
         elif isinstance(harness.asks[0].request, KeyReadRequest):
             reads += 1
-            harness.answer(harness.asks[0].owner.node_id, entry=None)
+            harness.respond(harness.asks[0].owner.node_id, entry=None)
         else:
             repair = harness.asks[0].request
             assert isinstance(repair, KeyWriteRequest)
             assert repair.repair
-            harness.answer(
+            harness.respond(
                 harness.asks[0].owner.node_id, ReplicaCode.REJECTED, promised=version_bytes(9, 2)
             )
     assert reads == 5
@@ -307,10 +307,10 @@ def test_repair_rejected_for_a_promise_is_finally_decided_by_a_ballot() -> None:
     prepares = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     assert [ask.owner.node_id for ask in prepares] == ["b", "c"]
     harness.asks = prepares
-    harness.answer("b")
+    harness.respond("b")
     accepts = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.asks = accepts
-    harness.answer("b")
+    harness.respond("b")
     result = harness.done[number]
     assert isinstance(result, bytes)
     assert version_of(result) > version_of(atomic)
@@ -324,16 +324,16 @@ def test_read_does_not_return_a_conditional_write_that_a_newer_one_has_replaced(
     harness = Harness()
     harness.core.replica.store.apply(harness.slot, NAME, entry(5, flags=CONDITIONAL))
     number = harness.get()
-    harness.answer(harness.asks[0].owner.node_id, entry=None)
+    harness.respond(harness.asks[0].owner.node_id, entry=None)
 
     newer = entry(7, flags=CONDITIONAL)
-    harness.answer(harness.asks[0].owner.node_id, ReplicaCode.NEWER_VERSION, newer)
+    harness.respond(harness.asks[0].owner.node_id, ReplicaCode.NEWER_VERSION, newer)
     assert number not in harness.done
 
     harness.core.replica.store.apply(harness.slot, NAME, newer)
     harness.asks.clear()
     harness.wait(0.02)
-    harness.answer(harness.asks[0].owner.node_id, entry=newer)
+    harness.respond(harness.asks[0].owner.node_id, entry=newer)
     assert harness.done[number] == newer
 
 
@@ -342,9 +342,9 @@ def test_out_of_sync_replica_has_no_vote_and_is_asked_again() -> None:
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
     first, second = harness.asked
-    harness.answer(first, ReplicaCode.UNSYNCED)
+    harness.respond(first, ReplicaCode.UNSYNCED)
     [third] = [o.node_id for o in harness.order(harness.slot) if o.node_id not in (first, second)]
-    harness.answer(second, entry=entry(5))
+    harness.respond(second, entry=entry(5))
     assert harness.done == {}
 
     # The third owner is down, so a quorum needs the first one once its replica is in sync.
@@ -352,7 +352,7 @@ def test_out_of_sync_replica_has_no_vote_and_is_asked_again() -> None:
     harness.silent(third)
     assert harness.done == {}
     harness.wait(0.05)
-    harness.answer(first, entry=entry(5))
+    harness.respond(first, entry=entry(5))
 
     assert harness.done == {number: entry(5)}
 
@@ -362,17 +362,17 @@ def test_entries_only_on_an_out_of_sync_replica_are_ignored() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
-    harness.answer(harness.asked[0], ReplicaCode.UNSYNCED, entry(5))
+    harness.respond(harness.asked[0], ReplicaCode.UNSYNCED, entry(5))
     while harness.asks:
-        harness.answer(harness.asked[0])
+        harness.respond(harness.asked[0])
     assert harness.done == {number: None}
 
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b", ReplicaCode.UNSYNCED, entry(5))
-    harness.answer("c")
+    harness.respond("b", ReplicaCode.UNSYNCED, entry(5))
+    harness.respond("c")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
-    harness.answer("c")
+    harness.respond("c")
     assert isinstance(harness.done[number], int)
 
 
@@ -380,7 +380,7 @@ def test_read_at_level_one_uses_an_unsynced_replica_at_its_deadline() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get(one=True)
-    harness.answer(harness.asked[0], ReplicaCode.UNSYNCED, entry(5))
+    harness.respond(harness.asked[0], ReplicaCode.UNSYNCED, entry(5))
 
     harness.wait(2.1)
 
@@ -392,7 +392,7 @@ def test_read_at_level_one_uses_an_unsynced_replica_if_the_others_fail() -> None
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get(one=True)
     [first] = harness.asked
-    harness.answer(first, ReplicaCode.UNSYNCED, entry(5))
+    harness.respond(first, ReplicaCode.UNSYNCED, entry(5))
     harness.up(first + "d")
     for _ in range(2):
         [other] = harness.asked
@@ -406,14 +406,14 @@ def test_read_waits_for_the_ring_in_which_its_slot_has_changed() -> None:
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
     name = harness.asked[0]
-    harness.answer(name, ReplicaCode.NEWER_SLOT, revision=2)
+    harness.respond(name, ReplicaCode.NEWER_SLOT, revision=2)
     harness.asks.clear()
 
     harness.propose("abc")
 
     assert all(isinstance(ask.request, KeyReadRequest) for ask in harness.asks)
     for name in harness.asked:
-        harness.answer(name, entry=entry(5))
+        harness.respond(name, entry=entry(5))
     assert harness.done == {number: entry(5)}
 
 
@@ -424,11 +424,11 @@ def test_absent_key_is_written_by_prepare_and_accept() -> None:
     harness = Harness()
     number = harness.write_if()
     assert [type(ask.request) for ask in harness.asks] == [PaxosPrepare, PaxosPrepare]
-    harness.answer("b")
+    harness.respond("b")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     assert harness.asked == ["b", "c"]
 
-    harness.answer("c")
+    harness.respond("c")
 
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
     assert harness.done == {number: version_to_int(version_of(kept))}
@@ -437,19 +437,19 @@ def test_absent_key_is_written_by_prepare_and_accept() -> None:
 def test_write_renewed_by_another_coordinator_succeeds_with_its_own_version() -> None:
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b")
+    harness.respond("b")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     tried = harness.asks[0].request
     assert isinstance(tried, PaxosAccept)
     ballot = version_bytes(stamp_of(tried.entry) + 1000, 2)
     for name in ("b", "c"):
-        harness.answer(name, ReplicaCode.REJECTED, promised=ballot)
+        harness.respond(name, ReplicaCode.REJECTED, promised=ballot)
     again = renew_entry(tried.entry, ballot)
     harness.core.replica.store.apply(harness.slot, NAME, again)
 
     harness.wait(0.3)
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
-    harness.answer("b", entry=again)
+    harness.respond("b", entry=again)
 
     assert harness.done == {number: version_to_int(version_of(tried.entry))}
 
@@ -457,11 +457,11 @@ def test_write_renewed_by_another_coordinator_succeeds_with_its_own_version() ->
 def test_value_without_a_quorum_is_renewed_before_it_is_a_conflict() -> None:
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b", entry=entry(5))
+    harness.respond("b", entry=entry(5))
     assert harness.done == {}
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
 
-    harness.answer("b")
+    harness.respond("b")
 
     error = harness.done[number]
     assert isinstance(error, ConflictError)
@@ -475,14 +475,14 @@ def test_conditional_writes_of_one_key_are_queued() -> None:
     harness = Harness()
     first, second = harness.write_if(), harness.write_if()
     assert len(harness.asks) == 2
-    harness.answer("b")
+    harness.respond("b")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
-    harness.answer("b")
+    harness.respond("b")
     assert isinstance(harness.done[first], int)
 
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
-    harness.answer("b", entry=kept)
+    harness.respond("b", entry=kept)
 
     assert isinstance(harness.done[second], ConflictError)
 
@@ -523,7 +523,7 @@ def test_other_nodes_relay_to_the_first_owner_and_return_its_response() -> None:
     assert expiry_of(ask.request.entry) == 500
 
     version = (7 << 64).to_bytes(16, "big")
-    harness.tell(
+    harness.respond_to(
         harness.take("a"),
         CoordinateResponse(0, 1, 1, version, "ConflictError", "exists", "it is there"),
     )
@@ -550,9 +550,9 @@ def test_relay_asks_the_next_owner_if_the_first_was_not_reached() -> None:
     next_first = next(o.node_id for o in harness.order(harness.slot) if o.node_id != "a")
     if next_first == "b":
         assert all(isinstance(ask.request, PaxosPrepare) for ask in harness.asks)
-        harness.answer(third)
+        harness.respond(third)
         harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
-        harness.answer(third)
+        harness.respond(third)
         assert isinstance(harness.done[number], int)
     else:
         assert isinstance(harness.take(third).request, CoordinateRequest)
@@ -584,11 +584,11 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
 
     assert harness.core.serve(request, owner("b").node_id, now, 77) is None
     harness.perform()
-    harness.answer("b")
+    harness.respond("b")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
-    harness.answer("b")
+    harness.respond("b")
 
-    [(handle, did)] = harness.answers
+    [(handle, did)] = harness.responses
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
     assert (handle, did.error, did.version) == (77, "", version_of(kept))
 
@@ -627,7 +627,7 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
         )
         response = harness.core.serve(request, origin, harness.now, number)
         harness.perform()
-        response = response or harness.answers.pop()[1]
+        response = response or harness.responses.pop()[1]
         assert isinstance(response, CoordinateResponse)
         return response
 
@@ -644,13 +644,13 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
 def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b", ReplicaCode.REJECTED)
+    harness.respond("b", ReplicaCode.REJECTED)
     harness.asks.clear()
 
     harness.wait(0.3)
 
-    harness.answer("b")
-    harness.answer("b")
+    harness.respond("b")
+    harness.respond("b")
     assert isinstance(harness.done[number], int)
 
 
@@ -673,7 +673,7 @@ def test_write_that_completes_an_update_comes_first_and_needs_no_second_prepare(
     harness = Harness()
     read = harness.begin_update()
     do(harness, "b")
-    harness.answer("b")
+    harness.respond("b")
     assert harness.done == {read: None}
     harness.asks.clear()
     harness.write_if(timeout=0.01)  # Not part of the update, so it must wait.
@@ -683,25 +683,25 @@ def test_write_that_completes_an_update_comes_first_and_needs_no_second_prepare(
     write = harness.write_if(is_update=True)
 
     assert phases(harness) == {PaxosAccept}
-    harness.answer("c")
+    harness.respond("c")
     assert isinstance(harness.done[write], int)
-    assert harness.answers == []
+    assert harness.responses == []
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
-    harness.answer("c", entry=kept)
-    [(handle, did)] = harness.answers
+    harness.respond("c", entry=kept)
+    [(handle, did)] = harness.responses
     assert (handle, did.error) == (ord("b"), "ConflictError")
 
 
 def test_another_node_updates_in_two_requests() -> None:
     harness = Harness()
-    gone = tombstone(version_bytes(5, 1), flags=CONDITIONAL)
-    harness.core.replica.store.apply(harness.slot, NAME, gone)
+    deleted = tombstone(version_bytes(5, 1), flags=CONDITIONAL)
+    harness.core.replica.store.apply(harness.slot, NAME, deleted)
     do(harness, "b", write=False, is_update=True)
     do(harness, "c")
-    harness.answer("b", entry=gone)
-    [(handle, did)] = harness.answers
-    assert (handle, did.error, did.entry) == (ord("b"), "", gone)
+    harness.respond("b", entry=deleted)
+    [(handle, did)] = harness.responses
+    assert (handle, did.error, did.entry) == (ord("b"), "", deleted)
     harness.asks.clear()
 
     do(harness, "b", is_update=True)
@@ -714,7 +714,7 @@ def test_held_queue_is_released_without_a_write(how: str) -> None:
     harness = Harness()
     read = harness.begin_update()
     if how != "cancelled":
-        harness.answer("b")
+        harness.respond("b")
     do(harness, "b")
     harness.asks.clear()
 
@@ -723,39 +723,39 @@ def test_held_queue_is_released_without_a_write(how: str) -> None:
             harness.wait(UPDATE_HOLD + 0.01)
         case "released":
             harness.end_update()
-            harness.answer("b")
+            harness.respond("b")
         case _:
             harness.core.cancel(read, harness.now)
             harness.perform()
 
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
-    harness.answer("b")
+    harness.respond("b")
     harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
-    harness.answer("b")
-    [(handle, did)] = harness.answers
+    harness.respond("b")
+    [(handle, did)] = harness.responses
     assert (handle, did.error) == (ord("b"), "")
 
 
-@pytest.mark.parametrize("why", ["condition", "ring", "accepted"])
-def test_ballot_of_the_read_is_reused_only_while_its_responses_are_valid(why: str) -> None:
+@pytest.mark.parametrize("reason", ["condition", "ring", "accepted"])
+def test_ballot_of_the_read_is_reused_only_while_its_responses_are_valid(reason: str) -> None:
     harness = Harness()
     joint = moved("abc", "abcd").ring
     harness.slot = next(
         s for s in range(SLOTS) if joint.next(s) and joint.current(s)[0] == owner("a")
     )
     read = harness.begin_update()
-    if why == "accepted":
+    if reason == "accepted":
         # One replica has a value without a quorum, so the read has spent its ballot on renewing it.
-        harness.answer("b", entry=entry(5))
+        harness.respond("b", entry=entry(5))
         harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
-    harness.answer("b")
+    harness.respond("b")
     assert read in harness.done
-    if why == "ring":
+    if reason == "ring":
         harness.propose("abcd")
     harness.asks.clear()
 
     harness.write_if(
-        {"condition": 7 << 64, "ring": 0, "accepted": 5 << 64 | 1}[why], is_update=True
+        {"condition": 7 << 64, "ring": 0, "accepted": 5 << 64 | 1}[reason], is_update=True
     )
 
     assert phases(harness) == {PaxosPrepare}
@@ -788,14 +788,14 @@ def test_relayed_read_is_retried_and_never_uncertain() -> None:
 def test_response_of_the_wrong_type_counts_as_no_response() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
-    harness.tell(harness.take("a"), ReplicaResponse(0, 1, 1))
+    harness.respond_to(harness.take("a"), ReplicaResponse(0, 1, 1))
     harness.wait(2.1)
     assert isinstance(harness.done[number], UncertainError)
     harness.asks.clear()
 
     read = harness.get()
     [ask] = harness.asks
-    harness.tell(harness.take(ask.owner.node_id), CoordinateResponse(0, 1, 1))
+    harness.respond_to(harness.take(ask.owner.node_id), CoordinateResponse(0, 1, 1))
     assert read not in harness.done
 
 
@@ -851,7 +851,7 @@ def test_finished_and_cancelled_operations_leave_no_state(
                 harness.core.receive(RingRequestFailed(ask.token, chosen % 2 == 0), harness.now)
                 harness.perform()
             elif isinstance(ask.request, CoordinateRequest):
-                harness.tell(ask, CoordinateResponse(0, 1, 1, version_bytes(5, 1)))
+                harness.respond_to(ask, CoordinateResponse(0, 1, 1, version_bytes(5, 1)))
             elif what == "refuse":
                 code = [
                     ReplicaCode.REJECTED,
@@ -860,12 +860,12 @@ def test_finished_and_cancelled_operations_leave_no_state(
                     ReplicaCode.BEHIND,
                     ReplicaCode.WRONG_BOOT,
                 ][chosen % 5]
-                harness.tell(
+                harness.respond_to(
                     ask, ReplicaResponse(int(code), 1, 1, None, version_bytes(FUTURE, chosen))
                 )
             else:
                 found = None if chosen % 2 else tombstone(version_bytes(5, 1), flags=CONDITIONAL)
-                harness.tell(ask, ReplicaResponse(0, harness.core.ring.revision, 1, found))
+                harness.respond_to(ask, ReplicaResponse(0, harness.core.ring.revision, 1, found))
         elif what == "wait":
             harness.wait(0.02 * chosen)
         elif what == "up":

@@ -46,7 +46,7 @@ def owned(found: PlacementTable) -> Counter[int]:
 
 
 @pytest.mark.parametrize(
-    ("of", "replicas", "rows", "copies", "checksum"),
+    ("of", "replicas", "rows", "replica_counts", "checksum"),
     [
         (members("abcde"), 3, "eba ebd eab ade ebc", "599 639 619 578 637", 0xBF764083C1F9EC94),
         (members("abcde"), 2, "eb eb ea ad eb", "401 421 419 391 416", 0x1B908B48D1F12E95),
@@ -68,13 +68,15 @@ def owned(found: PlacementTable) -> Counter[int]:
     ],
 )
 def test_tables_match_the_vectors(
-    of: list[RingMember], replicas: int, rows: str, copies: str, checksum: int
+    of: list[RingMember], replicas: int, rows: str, replica_counts: str, checksum: int
 ) -> None:
     found = placement_table(of, replicas)
 
     named = [[of[index].node_id for index in row] for row in found]
     assert ["".join(named[slot]) for slot in (0, 1, 2, 3, 1023)] == rows.split()
-    assert [owned(found)[index] for index in range(len(of))] == [int(n) for n in copies.split()]
+    assert [owned(found)[index] for index in range(len(of))] == [
+        int(n) for n in replica_counts.split()
+    ]
     assert xxh3("\n".join(",".join(row) for row in named).encode()) == checksum
 
 
@@ -134,14 +136,14 @@ def test_keys_are_spread_evenly_in_the_worst_of_twenty_clusters() -> None:
 
 @pytest.mark.slow
 def test_caps_are_reached_and_never_exceeded() -> None:
-    primaries, copies = [], []
+    primaries, replicas = [], []
     for number in range(20):
         found = placement_table(cluster(Random(number), 10), 3)
         primaries.append(max(Counter(row[0] for row in found).values()))
-        copies.append(max(owned(found).values()))
+        replicas.append(max(owned(found).values()))
 
     # A tenth of 1024 and of 3072, plus 10%, rounded up.
-    assert (max(primaries), max(copies)) == (113, 338)
+    assert (max(primaries), max(replicas)) == (113, 338)
 
 
 @pytest.mark.slow
@@ -217,13 +219,13 @@ def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
 ) -> None:
     ordered = sorted(of, key=lambda member: member.node_id)
     zones = Counter(member.zone for member in of)
-    wanted = min(replicas, len(of))
+    expected = min(replicas, len(of))
     # The most replicas of a row that one zone must take, given large enough zones.
-    most = -(-wanted // len(zones))
+    most = -(-expected // len(zones))
     tight = any(size < most for size in zones.values())
 
     for row in placement_table(of, replicas):
-        assert len(row) == len({*row}) == wanted
+        assert len(row) == len({*row}) == expected
         in_zone = Counter(ordered[index].zone for index in row)
         assert tight or max(in_zone.values()) <= most
 

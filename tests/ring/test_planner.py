@@ -56,7 +56,7 @@ class Leader:
         self.score = 0
         self.commands: list[tuple[float, RingCommand]] = []
         self.diagnostics: list[PlannerDiagnostic] = []
-        self.answering = True
+        self.is_responding = True
         for name in names:
             self.see(name)
 
@@ -87,9 +87,9 @@ class Leader:
             weight,
             zone,
         )
-        self.tell()
+        self.publish_members()
 
-    def tell(self) -> None:
+    def publish_members(self) -> None:
         views = tuple(self.views.values())
         self.planner.receive(RingMemberTable(views, self.score), self.now)
         self.step()
@@ -122,7 +122,7 @@ class Leader:
         self.diagnostics += effects.diagnostics
         if effects.command is not None:
             self.commands.append((self.now, effects.command))
-            if self.answering:
+            if self.is_responding:
                 result = self.apply(effects.command).result
                 self.planner.receive(
                     RingCommandFinished(isinstance(result, RingCommandResult)), self.now
@@ -236,7 +236,7 @@ def test_member_with_an_invalid_weight_is_left_out() -> None:
 
 def test_next_command_waits_for_the_response_and_longer_after_a_failure() -> None:
     leader = ring_of("ab")
-    leader.answering = False
+    leader.is_responding = False
     leader.see("c")
     assert len(leader.run(60.0)) == 1 and leader.planner.deadline == inf
 
@@ -295,7 +295,7 @@ def test_new_process_joins_late_if_others_with_its_name_have_crashed() -> None:
     leader = ring_of("abc")
     leader.see("d")
     leader.views["d"] = msgspec.structs.replace(leader.views["d"], crashes=2)
-    leader.tell()
+    leader.publish_members()
     leader.run(2 * PROBATION.initial - 1.0)
     assert len(leader.state.members) == 3
     leader.run(3.0)
@@ -392,7 +392,7 @@ def test_very_unhealthy_leader_adds_members_and_removes_none() -> None:
     assert leader.members() == "abcd"
 
     leader.score = 0
-    leader.tell()
+    leader.publish_members()
     leader.run(1.0)
     assert leader.members() == "acd"
 
@@ -400,7 +400,7 @@ def test_very_unhealthy_leader_adds_members_and_removes_none() -> None:
 def test_member_missing_in_gossip_counts_as_dead_from_then_on() -> None:
     leader = ring_of("abc")
     del leader.views["b"]
-    leader.tell()
+    leader.publish_members()
 
     assert leader.run(10.9) == []
     leader.run(0.2)
@@ -568,8 +568,8 @@ def test_settling_waits_for_a_quorum_and_not_for_dead_owners() -> None:
     leader.run(1.0)
 
     for slot in leader.state.joint():
-        living = [o for o in leader.state.next[slot] if o.node_id in ("c", "d")]
-        assert len(living) < quorum_size(3)
+        live = [o for o in leader.state.next[slot] if o.node_id in ("c", "d")]
+        assert len(live) < quorum_size(3)
 
 
 def test_settling_waits_for_an_owner_newer_than_in_gossip() -> None:
@@ -644,9 +644,11 @@ def test_slot_that_has_lost_most_owners_settles_as_lossy() -> None:
     leader.run(1.0)
 
     assert leader.state.joint() == ()
-    lost = [note for note in leader.log.diagnostics if isinstance(note, ReplicasLost)]
-    assert all(note.owners == (owner("a"), owner("b")) for note in lost)
-    assert sorted(slot for note in lost for slot in note.slots) == both
+    lost = [
+        diagnostic for diagnostic in leader.log.diagnostics if isinstance(diagnostic, ReplicasLost)
+    ]
+    assert all(diagnostic.owners == (owner("a"), owner("b")) for diagnostic in lost)
+    assert sorted(slot for diagnostic in lost for slot in diagnostic.slots) == both
 
 
 def test_one_survivor_of_two_has_every_acknowledged_write() -> None:
@@ -657,7 +659,9 @@ def test_one_survivor_of_two_has_every_acknowledged_write() -> None:
     leader.run(1.0)
 
     assert leader.state.joint() == ()
-    assert not [note for note in leader.log.diagnostics if isinstance(note, ReplicasLost)]
+    assert not [
+        diagnostic for diagnostic in leader.log.diagnostics if isinstance(diagnostic, ReplicasLost)
+    ]
 
 
 # Random schedules.
@@ -691,7 +695,7 @@ class Schedule:
                 leader.see(name, chance.choice(("left", "dead")), boot)
             case _:
                 leader.score = chance.choice((0, 0, 1, 5))
-                leader.tell()
+                leader.publish_members()
         if chance.random() < 0.5:
             leader.report_all()
 
@@ -724,13 +728,13 @@ class Schedule:
             for slot in slots_in(command.slots):
                 row = before.next[slot]
                 assert row
-                living = [
+                live = [
                     o
                     for o in row
                     if views[o.node_id].boot == o.boot
                     and views[o.node_id].state in ("alive", "suspect")
                 ]
-                assert len(living) >= quorum_size(len(row))
+                assert len(live) >= quorum_size(len(row))
                 former = before.current[slot]
                 survivors = [o for o in former if o not in before.decommissioned]
                 assert (slot in lossy) == (len(survivors) < {1: 1, 2: 1, 3: 2}[len(former)])
@@ -755,7 +759,7 @@ def test_random_schedules_follow_the_rules_and_eventually_settle(seed: int) -> N
         schedule.boots[name] += 1
         leader.see(name, "alive", schedule.boots[name])
     leader.score = 0
-    leader.tell()
+    leader.publish_members()
     for _ in range(4):
         leader.run(5.0)
         leader.report_all()

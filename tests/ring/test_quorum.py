@@ -16,13 +16,13 @@ A, B, C, D = OWNERS = [ReplicaOwner(NodeId(letter), BootId(1)) for letter in "ab
 
 rows = st.lists(st.sampled_from(OWNERS), unique=True, min_size=1, max_size=3).map(tuple)
 replica_sets = st.lists(rows, max_size=2).map(tuple)
-answers_given = st.lists(
+response_sets = st.lists(
     st.tuples(st.sampled_from(OWNERS), st.sampled_from(["yes", "unsynced", "failed"]))
 )
 
 
-def votes(chain: ReplicaSets, *owners: ReplicaOwner) -> QuorumTracker:
-    made = QuorumTracker(chain)
+def votes(replica_set: ReplicaSets, *owners: ReplicaOwner) -> QuorumTracker:
+    made = QuorumTracker(replica_set)
     for owner in owners:
         made.add(owner)
     made.check()
@@ -71,19 +71,19 @@ def test_no_quorum_before_the_first_epoch() -> None:
     assert not none.done and not none.possible and none.owners == ()
 
 
-def count(row: ReplicaSet, answers: dict[ReplicaOwner, set[str]], counting: set[str]) -> int:
-    return sum(bool(answers[owner] & counting) for owner in row)
+def count(row: ReplicaSet, responses: dict[ReplicaOwner, set[str]], counting: set[str]) -> int:
+    return sum(bool(responses[owner] & counting) for owner in row)
 
 
-@given(replica_sets, answers_given)
+@given(replica_sets, response_sets)
 @settings(max_examples=200, deadline=None)
 def test_votes_equal_a_plain_count(
-    chain: ReplicaSets, answers_given: list[tuple[ReplicaOwner, str]]
+    replica_set: ReplicaSets, response_sets: list[tuple[ReplicaOwner, str]]
 ) -> None:
-    made = QuorumTracker(chain)
-    answers: dict[ReplicaOwner, set[str]] = {owner: set() for owner in OWNERS}
-    for owner, how in answers_given:
-        answers[owner].add(how)
+    made = QuorumTracker(replica_set)
+    responses: dict[ReplicaOwner, set[str]] = {owner: set() for owner in OWNERS}
+    for owner, how in response_sets:
+        responses[owner].add(how)
         if how == "failed":
             made.failed(owner)
         else:
@@ -91,15 +91,17 @@ def test_votes_equal_a_plain_count(
     made.check()
 
     counting = [{"yes"}, {"yes", "unsynced"}]
-    needs = [len(row) // 2 + 1 for row in chain]
-    have = [count(row, answers, by) for row, by in zip(chain, counting, strict=False)]
-    assert made.done == (bool(chain) and all(h >= n for h, n in zip(have, needs, strict=True)))
+    needs = [len(row) // 2 + 1 for row in replica_set]
+    have = [count(row, responses, by) for row, by in zip(replica_set, counting, strict=False)]
+    assert made.done == (
+        bool(replica_set) and all(h >= n for h, n in zip(have, needs, strict=True))
+    )
     # Owners that haven't responded may still respond either way.
-    unanswered = [owner for owner in OWNERS if not answers[owner]]
+    pending = [owner for owner in OWNERS if not responses[owner]]
     best = False
     choices: tuple[set[str], set[str]] = ({"yes"}, set())
-    for chosen in product(choices, repeat=len(unanswered)):
-        then = {**answers, **dict(zip(unanswered, chosen, strict=True))}
-        have = [count(row, then, by) for row, by in zip(chain, counting, strict=False)]
+    for chosen in product(choices, repeat=len(pending)):
+        then = {**responses, **dict(zip(pending, chosen, strict=True))}
+        have = [count(row, then, by) for row, by in zip(replica_set, counting, strict=False)]
         best |= all(h >= n for h, n in zip(have, needs, strict=True))
-    assert made.possible == (bool(chain) and best)
+    assert made.possible == (bool(replica_set) and best)

@@ -56,7 +56,7 @@ def entry(stamp: int, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> b
     return pack_entry(ballot(stamp), expiry=left, flags=flags, value=data)
 
 
-class Copy:
+class ReplicaHarness:
     """A replica of node `a`, with a log for its ring and helpers for requests."""
 
     def __init__(self, names: str = "abcd") -> None:
@@ -74,9 +74,9 @@ class Copy:
 
     def ask(self, kind: type[Any], *fields: Any, revision: int | None = None, boot: int = 1) -> Any:
         at = self.replica.ring.revision if revision is None else revision
-        answer = self.replica.serve(kind(boot, at, 1, *fields), self.now)
+        response = self.replica.serve(kind(boot, at, 1, *fields), self.now)
         self.replica.check()
-        return answer
+        return response
 
     def read(self, **how: Any) -> Any:
         return self.ask(KeyReadRequest, self.slot, NAME, **how)
@@ -97,147 +97,149 @@ class Copy:
 
 
 def test_newest_entry_is_stored_and_returned() -> None:
-    copy = Copy()
+    harness = ReplicaHarness()
 
-    assert copy.write(entry(5)).code == ReplicaCode.OK
-    older = copy.write(entry(4))
-    again = copy.write(entry(5))
+    assert harness.write(entry(5)).code == ReplicaCode.OK
+    older = harness.write(entry(4))
+    again = harness.write(entry(5))
 
     assert (older.code, older.entry) == (ReplicaCode.NEWER_VERSION, entry(5)[:HEADER_SIZE])
     assert again.code == ReplicaCode.OK
-    assert copy.read().entry == entry(5)
+    assert harness.read().entry == entry(5)
 
 
 def test_request_for_another_boot_has_no_effect() -> None:
-    copy = Copy()
+    harness = ReplicaHarness()
 
-    assert copy.write(entry(5), boot=2).code == ReplicaCode.WRONG_BOOT
-    assert copy.read().entry is None
+    assert harness.write(entry(5), boot=2).code == ReplicaCode.WRONG_BOOT
+    assert harness.read().entry is None
 
 
 def test_plain_write_is_stored_whatever_ring_the_writer_has() -> None:
-    copy = Copy()
-    copy.log.propose("abce")
-    copy.change_ring()
-    copy.slot = next(s for s in copy.log.state.joint() if copy.is_owner(s))
+    harness = ReplicaHarness()
+    harness.log.propose("abce")
+    harness.change_ring()
+    harness.slot = next(s for s in harness.log.state.joint() if harness.is_owner(s))
 
-    old = copy.write(entry(5), revision=1)
-    ahead = copy.write(entry(6), revision=9)
+    old = harness.write(entry(5), revision=1)
+    ahead = harness.write(entry(6), revision=9)
 
     assert (old.code, ahead.code) == (ReplicaCode.NEWER_SLOT, ReplicaCode.BEHIND)
-    assert copy.read().entry == entry(6)
+    assert harness.read().entry == entry(6)
 
 
 def test_read_returns_the_remaining_ttl() -> None:
-    copy = Copy()
-    copy.write(entry(5, left=500))
+    harness = ReplicaHarness()
+    harness.write(entry(5, left=500))
 
-    copy.now += 0.2
-    assert copy.read().entry == entry(5, left=300)
-    copy.now += 0.3
-    assert copy.read().entry == tombstone(ballot(5))
+    harness.now += 0.2
+    assert harness.read().entry == entry(5, left=300)
+    harness.now += 0.3
+    assert harness.read().entry == tombstone(ballot(5))
 
 
 def test_write_without_room_is_rejected() -> None:
-    copy = Copy()
-    copy.replica.store.size_max = 0
+    harness = ReplicaHarness()
+    harness.replica.store.size_max = 0
 
-    assert copy.write(entry(5)).code == ReplicaCode.FULL
-    assert copy.accept(entry(6, flags=CONDITIONAL)).code == ReplicaCode.FULL
-    assert copy.read().entry is None
+    assert harness.write(entry(5)).code == ReplicaCode.FULL
+    assert harness.accept(entry(6, flags=CONDITIONAL)).code == ReplicaCode.FULL
+    assert harness.read().entry is None
 
 
 # Promises.
 
 
 def test_ballot_is_promised_once_and_older_ones_are_rejected() -> None:
-    copy = Copy()
+    harness = ReplicaHarness()
 
-    assert copy.prepare(10).code == ReplicaCode.OK
+    assert harness.prepare(10).code == ReplicaCode.OK
     for number in (9, 10):
-        refused = copy.prepare(number)
-        assert (refused.code, refused.promised) == (ReplicaCode.REJECTED, ballot(10))
-    assert copy.accept(entry(9, flags=CONDITIONAL)).code == ReplicaCode.REJECTED
-    assert copy.read().entry is None
-    assert copy.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
-    assert copy.prepare(11).entry == entry(10, flags=CONDITIONAL)
+        rejected = harness.prepare(number)
+        assert (rejected.code, rejected.promised) == (ReplicaCode.REJECTED, ballot(10))
+    assert harness.accept(entry(9, flags=CONDITIONAL)).code == ReplicaCode.REJECTED
+    assert harness.read().entry is None
+    assert harness.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
+    assert harness.prepare(11).entry == entry(10, flags=CONDITIONAL)
 
 
 def test_ballot_must_be_above_the_stored_version() -> None:
-    copy = Copy()
-    copy.write(entry(20))
+    harness = ReplicaHarness()
+    harness.write(entry(20))
 
-    refused = copy.prepare(15)
+    rejected = harness.prepare(15)
 
-    assert (refused.code, refused.promised) == (ReplicaCode.REJECTED, ballot(20))
-    assert copy.prepare(21).code == ReplicaCode.OK
+    assert (rejected.code, rejected.promised) == (ReplicaCode.REJECTED, ballot(20))
+    assert harness.prepare(21).code == ReplicaCode.OK
 
 
 def test_late_accept_does_not_replace_a_newer_conditional_write() -> None:
-    copy = Copy()
-    copy.prepare(10)
-    copy.prepare(12)
-    copy.accept(entry(12, flags=CONDITIONAL))
+    harness = ReplicaHarness()
+    harness.prepare(10)
+    harness.prepare(12)
+    harness.accept(entry(12, flags=CONDITIONAL))
 
-    late = copy.accept(entry(10, flags=CONDITIONAL))
+    late = harness.accept(entry(10, flags=CONDITIONAL))
 
     assert (late.code, late.promised) == (ReplicaCode.REJECTED, ballot(12))
-    assert copy.read().entry == entry(12, flags=CONDITIONAL)
+    assert harness.read().entry == entry(12, flags=CONDITIONAL)
 
 
 def test_plain_write_that_is_newer_hides_an_accept() -> None:
-    copy = Copy()
-    copy.prepare(10)
-    copy.write(entry(15))
+    harness = ReplicaHarness()
+    harness.prepare(10)
+    harness.write(entry(15))
 
-    assert copy.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
-    assert copy.read().entry == entry(15)
+    assert harness.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
+    assert harness.read().entry == entry(15)
 
 
 def test_repair_of_a_conditional_entry_honors_a_promise() -> None:
-    copy = Copy()
-    copy.prepare(10)
+    harness = ReplicaHarness()
+    harness.prepare(10)
 
-    refused = copy.write(entry(8, flags=CONDITIONAL), repair=True)
-    plain = copy.write(entry(7), repair=True)
+    rejected = harness.write(entry(8, flags=CONDITIONAL), repair=True)
+    plain = harness.write(entry(7), repair=True)
 
-    assert (refused.code, refused.promised) == (ReplicaCode.REJECTED, ballot(10))
+    assert (rejected.code, rejected.promised) == (ReplicaCode.REJECTED, ballot(10))
     assert plain.code == ReplicaCode.OK
     pulled = entry(8, flags=CONDITIONAL)
-    assert copy.pull(pulled, honors_promise=True) == (ReplicaCode.REJECTED, None, ballot(10))
-    assert copy.pull(pulled, honors_promise=False) is None
+    assert harness.pull(pulled, honors_promise=True) == (ReplicaCode.REJECTED, None, ballot(10))
+    assert harness.pull(pulled, honors_promise=False) is None
 
 
 def test_slot_that_has_changed_rejects_ballots_and_forgets_its_promises() -> None:
-    copy = Copy("abcd")
-    copy.log.propose("abce")
-    joint = [s for s in copy.log.state.joint() if copy.is_owner(s)]
-    copy.slot = joint[0]
-    copy.prepare(10)
+    harness = ReplicaHarness("abcd")
+    harness.log.propose("abce")
+    joint = [s for s in harness.log.state.joint() if harness.is_owner(s)]
+    harness.slot = joint[0]
+    harness.prepare(10)
 
-    copy.change_ring()
+    harness.change_ring()
 
-    for stale in (copy.prepare(20, revision=1), copy.accept(entry(10), revision=1)):
+    for stale in (harness.prepare(20, revision=1), harness.accept(entry(10), revision=1)):
         assert stale.code == ReplicaCode.NEWER_SLOT
-    assert copy.prepare(20, revision=9).code == ReplicaCode.BEHIND
-    assert copy.prepare(5).code == ReplicaCode.OK
+    assert harness.prepare(20, revision=9).code == ReplicaCode.BEHIND
+    assert harness.prepare(5).code == ReplicaCode.OK
 
 
 def test_dropped_promises_leave_a_lower_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "KV_PROMISES_MAX", 3)
-    copy = Copy()
+    harness = ReplicaHarness()
     for n, number in enumerate((30, 10, 20, 40, 50)):
-        copy.ask(PaxosPrepare, copy.slot, b"b\0%d" % n, ballot(number))
+        harness.ask(PaxosPrepare, harness.slot, b"b\0%d" % n, ballot(number))
 
     # The promises 30 and 10 are dropped. Ballots up to 30 are now rejected for every key.
-    assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(30)).code == ReplicaCode.REJECTED
     assert (
-        copy.ask(PaxosAccept, copy.slot, b"b\0%d" % 1, entry(10, flags=CONDITIONAL)).code
+        harness.ask(PaxosPrepare, harness.slot, b"b\0new", ballot(30)).code == ReplicaCode.REJECTED
+    )
+    assert (
+        harness.ask(PaxosAccept, harness.slot, b"b\0%d" % 1, entry(10, flags=CONDITIONAL)).code
         == ReplicaCode.REJECTED
     )
-    assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(31)).code == ReplicaCode.OK
+    assert harness.ask(PaxosPrepare, harness.slot, b"b\0new", ballot(31)).code == ReplicaCode.OK
 
 
 ATTEMPTS = st.lists(
@@ -251,23 +253,23 @@ ATTEMPTS = st.lists(
 def test_nothing_accepted_is_older_than_a_promise_given_before(
     attempts: list[tuple[str, int]],
 ) -> None:
-    copy = Copy("ab")
+    harness = ReplicaHarness("ab")
     promised = 0
     for what, number in attempts:
-        before = copy.read().entry
+        before = harness.read().entry
         if what == "prepare":
-            if copy.prepare(number).code == ReplicaCode.OK:
+            if harness.prepare(number).code == ReplicaCode.OK:
                 assert number > promised
                 promised = number
             continue
         if what == "accept":
-            code = copy.accept(entry(number, b"atomic", flags=CONDITIONAL)).code
+            code = harness.accept(entry(number, b"atomic", flags=CONDITIONAL)).code
             assert number >= promised or code == ReplicaCode.REJECTED
         elif what == "repair":
-            copy.write(entry(number, b"repair", flags=CONDITIONAL), repair=True)
+            harness.write(entry(number, b"repair", flags=CONDITIONAL), repair=True)
         else:
-            copy.write(entry(number, b"plain"))
-        after = copy.read().entry
+            harness.write(entry(number, b"plain"))
+        after = harness.read().entry
         assert version_of(after) >= version_of(before)
         if after != before and value_of(after) in (b"atomic", b"repair"):
             assert number >= promised
@@ -277,96 +279,102 @@ def test_nothing_accepted_is_older_than_a_promise_given_before(
 
 
 def test_replicas_are_in_sync_in_the_first_epoch_and_later_owners_are_filled() -> None:
-    copy = Copy("abcd")
-    assert all(copy.replica.is_in_sync(s) for s in range(SLOTS) if copy.is_owner(s))
+    harness = ReplicaHarness("abcd")
+    assert all(harness.replica.is_in_sync(s) for s in range(SLOTS) if harness.is_owner(s))
     late = Replica(owner("e"), EntryStore(1 << 20), VersionClock(1000.0, NOW))
-    late.change_ring(copy.log.state.ring())
-    copy.log.propose("abcde")
-    late.change_ring(copy.log.state.ring())
-    slot = next(s for s in copy.log.state.joint() if owner("e") in late.ring.next(s))
+    late.change_ring(harness.log.state.ring())
+    harness.log.propose("abcde")
+    late.change_ring(harness.log.state.ring())
+    slot = next(s for s in harness.log.state.joint() if owner("e") in late.ring.next(s))
 
     unsynced = late.serve(KeyReadRequest(1, late.ring.revision, 1, slot, NAME), NOW)
     assert isinstance(unsynced, ReplicaResponse)
     assert unsynced.code == ReplicaCode.UNSYNCED
     late.mark_in_sync(slot)
     assert (slot in late.ready, slot in late.synced) == (True, False)
-    copy.log.settle([slot])
-    late.change_ring(copy.log.state.ring())
+    harness.log.settle([slot])
+    late.change_ring(harness.log.state.ring())
 
     assert slot in late.synced
     late.check()
 
 
 def test_replica_that_missed_an_epoch_is_out_of_sync_even_in_an_equal_row() -> None:
-    copy = Copy("abcd")
-    slot = copy.slot
-    copy.log.propose("bcd").settle()
-    copy.log.propose("abcd").settle()
+    harness = ReplicaHarness("abcd")
+    slot = harness.slot
+    harness.log.propose("bcd").settle()
+    harness.log.propose("abcd").settle()
 
-    copy.change_ring()
+    harness.change_ring()
 
-    assert owner("a") in copy.replica.ring.current(slot)
-    assert slot not in copy.replica.synced
-    assert copy.read().code == ReplicaCode.UNSYNCED
+    assert owner("a") in harness.replica.ring.current(slot)
+    assert slot not in harness.replica.synced
+    assert harness.read().code == ReplicaCode.UNSYNCED
 
 
 def test_settled_replica_that_was_not_ready_is_out_of_sync() -> None:
-    copy = Copy("abcd")
-    copy.log.propose("abce")
-    copy.change_ring()
-    slot = next(s for s in copy.log.state.joint() if owner("a") in copy.replica.ring.next(s))
-    copy.log.settle([slot])
+    harness = ReplicaHarness("abcd")
+    harness.log.propose("abce")
+    harness.change_ring()
+    slot = next(s for s in harness.log.state.joint() if owner("a") in harness.replica.ring.next(s))
+    harness.log.settle([slot])
 
-    copy.change_ring()
+    harness.change_ring()
 
-    assert slot not in copy.replica.synced
+    assert slot not in harness.replica.synced
 
 
 def test_comparison_skips_slots_that_have_changed() -> None:
-    copy = Copy("abcd")
-    copy.write(entry(5))
-    digest = copy.replica.store.digest(copy.slot)
-    other = next(s for s in range(SLOTS) if copy.is_owner(s) and s != copy.slot)
+    harness = ReplicaHarness("abcd")
+    harness.write(entry(5))
+    digest = harness.replica.store.digest(harness.slot)
+    other = next(s for s in range(SLOTS) if harness.is_owner(s) and s != harness.slot)
 
-    compared = copy.ask(CompareDigestsRequest, ((copy.slot, digest), (other, 7)))
-    assert (compared.equal, compared.different, compared.unsynced) == ((copy.slot,), (other,), ())
+    compared = harness.ask(CompareDigestsRequest, ((harness.slot, digest), (other, 7)))
+    assert (compared.equal, compared.different, compared.unsynced) == (
+        (harness.slot,),
+        (other,),
+        (),
+    )
 
-    copy.log.propose("abce")
-    copy.change_ring()
-    joint = copy.log.state.joint()[0]
-    stale = copy.ask(CompareDigestsRequest, ((joint, 0),), revision=1)
+    harness.log.propose("abce")
+    harness.change_ring()
+    joint = harness.log.state.joint()[0]
+    stale = harness.ask(CompareDigestsRequest, ((joint, 0),), revision=1)
     assert stale.equal == stale.different == ()
 
 
 def test_slot_is_listed_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_PAGE_NAMES", 2)
-    copy = Copy()
+    harness = ReplicaHarness()
     for n in range(5):
-        copy.ask(KeyWriteRequest, copy.slot, b"b\0%d" % n, entry(n + 1))
+        harness.ask(KeyWriteRequest, harness.slot, b"b\0%d" % n, entry(n + 1))
 
     found: list[tuple[bytes, bytes]] = []
     after, last = b"", False
     while not last:
-        page = copy.ask(ListSlotRequest, copy.slot, 0, after)
+        page = harness.ask(ListSlotRequest, harness.slot, 0, after)
         assert isinstance(page, ListSlotResponse)
         found += page.names
         after, last = page.names[-1][0] if page.names else after, page.last
 
     assert found == [(b"b\0%d" % n, ballot(n + 1)) for n in range(5)]
-    same = copy.ask(ListSlotRequest, copy.slot, copy.replica.store.digest(copy.slot), b"")
+    same = harness.ask(
+        ListSlotRequest, harness.slot, harness.replica.store.digest(harness.slot), b""
+    )
     assert (same.equal, same.names) == (True, ())
 
 
 def test_entries_are_fetched_up_to_a_page_and_at_least_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_PAGE_BYTES", 300)
-    copy = Copy()
+    harness = ReplicaHarness()
     names = [b"b\0%d" % n for n in range(4)]
     for name in names:
-        copy.ask(KeyWriteRequest, copy.slot, name, entry(1, bytes(100)))
-    copy.ask(KeyWriteRequest, copy.slot, names[3], entry(2, bytes(1000)))
+        harness.ask(KeyWriteRequest, harness.slot, name, entry(1, bytes(100)))
+    harness.ask(KeyWriteRequest, harness.slot, names[3], entry(2, bytes(1000)))
 
-    some = copy.ask(FetchKeysRequest, copy.slot, (b"b\0none", *names))
-    large = copy.ask(FetchKeysRequest, copy.slot, (names[3],))
+    some = harness.ask(FetchKeysRequest, harness.slot, (b"b\0none", *names))
+    large = harness.ask(FetchKeysRequest, harness.slot, (names[3],))
 
     assert isinstance(some, FetchKeysResponse)
     assert [name for name, _ in some.entries] == names[:2]
@@ -374,109 +382,114 @@ def test_entries_are_fetched_up_to_a_page_and_at_least_one(monkeypatch: pytest.M
 
 
 def test_tombstones_to_be_purged_are_stored_where_they_are_newer() -> None:
-    copy = Copy()
-    copy.write(entry(5))
-    copy.prepare(20)
+    harness = ReplicaHarness()
+    harness.write(entry(5))
+    harness.prepare(20)
 
-    old = copy.ask(
+    old = harness.ask(
         StoreTombstonesRequest,
-        copy.slot,
+        harness.slot,
         ((NAME, tombstone(ballot(4))), (b"b\0x", tombstone(ballot(3)))),
     )
-    barred = copy.ask(
-        StoreTombstonesRequest, copy.slot, ((NAME, tombstone(ballot(8), flags=CONDITIONAL)),)
+    barred = harness.ask(
+        StoreTombstonesRequest, harness.slot, ((NAME, tombstone(ballot(8), flags=CONDITIONAL)),)
     )
 
     assert (old.code, barred.code) == (ReplicaCode.OK, ReplicaCode.REJECTED)
-    assert copy.read().entry == entry(5)
-    kept = copy.replica.store.get(copy.slot, b"b\0x", 0)
+    assert harness.read().entry == entry(5)
+    kept = harness.replica.store.get(harness.slot, b"b\0x", 0)
     assert kept is not None
     assert is_tombstone(kept)
 
 
 def test_only_a_tombstone_of_the_same_version_is_purged() -> None:
-    copy = Copy()
-    copy.write(tombstone(ballot(5)))
+    harness = ReplicaHarness()
+    harness.write(tombstone(ballot(5)))
 
-    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(4)),))
-    assert copy.read().entry is not None
-    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),))
-    assert copy.read().entry is None
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((NAME, ballot(4)),))
+    assert harness.read().entry is not None
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((NAME, ballot(5)),))
+    assert harness.read().entry is None
 
-    copy.write(entry(6))
-    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(6)),))
-    assert copy.read().entry == entry(6)
+    harness.write(entry(6))
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((NAME, ballot(6)),))
+    assert harness.read().entry == entry(6)
 
 
 def test_older_value_is_rejected_after_a_purge() -> None:
-    copy = Copy()
-    copy.write(tombstone(ballot(5)))
-    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),))
+    harness = ReplicaHarness()
+    harness.write(tombstone(ballot(5)))
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((NAME, ballot(5)),))
 
-    assert copy.write(entry(4)).code == ReplicaCode.TOO_OLD
-    assert copy.write(entry(5), repair=True).code == ReplicaCode.TOO_OLD
-    assert copy.ask(MultiWriteRequest, ((copy.slot, NAME, entry(4)),)).codes == bytes(
+    assert harness.write(entry(4)).code == ReplicaCode.TOO_OLD
+    assert harness.write(entry(5), repair=True).code == ReplicaCode.TOO_OLD
+    assert harness.ask(MultiWriteRequest, ((harness.slot, NAME, entry(4)),)).codes == bytes(
         (ReplicaCode.TOO_OLD,)
     )
-    refused = copy.prepare(4), copy.accept(entry(5, flags=CONDITIONAL))
-    assert [(each.code, each.promised) for each in refused] == [
+    rejected = harness.prepare(4), harness.accept(entry(5, flags=CONDITIONAL))
+    assert [(each.code, each.promised) for each in rejected] == [
         (ReplicaCode.REJECTED, ballot(5))
     ] * 2
-    assert copy.read().entry is None
+    assert harness.read().entry is None
 
     # A newer value is stored, and so is a tombstone, which can't resurrect anything.
-    assert copy.write(entry(6)).code == ReplicaCode.OK
+    assert harness.write(entry(6)).code == ReplicaCode.OK
     assert (
-        copy.ask(KeyWriteRequest, copy.slot, b"b\0x", tombstone(ballot(3))).code == ReplicaCode.OK
+        harness.ask(KeyWriteRequest, harness.slot, b"b\0x", tombstone(ballot(3))).code
+        == ReplicaCode.OK
     )
 
 
 def test_older_value_is_rejected_only_where_its_key_has_no_entry() -> None:
-    copy = Copy()
-    copy.write(entry(2))
-    copy.ask(PurgeTombstonesRequest, copy.slot, ((b"b\0other", ballot(5)),))
+    harness = ReplicaHarness()
+    harness.write(entry(2))
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((b"b\0other", ballot(5)),))
 
-    assert copy.write(entry(3)).code == ReplicaCode.OK
-    assert copy.read().entry == entry(3)
+    assert harness.write(entry(3)).code == ReplicaCode.OK
+    assert harness.read().entry == entry(3)
 
 
 def test_entry_pulled_from_an_in_sync_replica_is_stored_however_old() -> None:
-    copy = Copy()
-    copy.ask(PurgeTombstonesRequest, copy.slot, ((b"b\0other", ballot(5)),))
+    harness = ReplicaHarness()
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((b"b\0other", ballot(5)),))
 
-    assert copy.pull(entry(2), honors_promise=True) is None
+    assert harness.pull(entry(2), honors_promise=True) is None
 
-    assert copy.read().entry == entry(2)
+    assert harness.read().entry == entry(2)
 
 
 def test_no_tombstone_is_purged_while_owners_change_or_the_replica_is_out_of_sync() -> None:
-    copy = Copy()
-    copy.write(tombstone(ballot(5)))
-    del copy.replica.synced[copy.slot]
-    assert copy.ask(StoreTombstonesRequest, copy.slot, ()).code == ReplicaCode.UNSYNCED
+    harness = ReplicaHarness()
+    harness.write(tombstone(ballot(5)))
+    del harness.replica.synced[harness.slot]
+    assert harness.ask(StoreTombstonesRequest, harness.slot, ()).code == ReplicaCode.UNSYNCED
     assert (
-        copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),)).code
+        harness.ask(PurgeTombstonesRequest, harness.slot, ((NAME, ballot(5)),)).code
         == ReplicaCode.UNSYNCED
     )
 
-    copy.replica.synced[copy.slot] = None
-    revision = copy.replica.ring.revision
-    copy.log.propose("abcde")
-    copy.change_ring()
-    copy.slot = next(s for s in range(SLOTS) if s in copy.replica.synced and copy.log.state.next[s])
-    copy.write(tombstone(ballot(5)))
-    late = copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),), revision=revision)
+    harness.replica.synced[harness.slot] = None
+    revision = harness.replica.ring.revision
+    harness.log.propose("abcde")
+    harness.change_ring()
+    harness.slot = next(
+        s for s in range(SLOTS) if s in harness.replica.synced and harness.log.state.next[s]
+    )
+    harness.write(tombstone(ballot(5)))
+    late = harness.ask(
+        PurgeTombstonesRequest, harness.slot, ((NAME, ballot(5)),), revision=revision
+    )
     assert late.code == ReplicaCode.NEWER_SLOT
-    assert copy.replica.store.gc_watermark(copy.slot) == NO_VERSION
-    assert copy.read().entry is not None
+    assert harness.replica.store.gc_watermark(harness.slot) == NO_VERSION
+    assert harness.read().entry is not None
 
 
 def test_expired_entry_behaves_like_a_tombstone() -> None:
-    copy = Copy()
-    copy.write(entry(5, left=10, flags=CONDITIONAL))
-    copy.now += 1.0
+    harness = ReplicaHarness()
+    harness.write(entry(5, left=10, flags=CONDITIONAL))
+    harness.now += 1.0
 
-    assert copy.read().entry == pack_entry(
+    assert harness.read().entry == pack_entry(
         ballot(5), expiry=0, flags=CONDITIONAL | TOMBSTONE, value=b""
     )
-    assert copy.write(from_wire(entry(4), 0)).code == ReplicaCode.NEWER_VERSION
+    assert harness.write(from_wire(entry(4), 0)).code == ReplicaCode.NEWER_VERSION

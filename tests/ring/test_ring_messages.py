@@ -34,7 +34,7 @@ from microos.ring.messages import (
 )
 
 REQUESTS = get_args(AnyRingRequest)
-ANSWERS = get_args(AnyRingResponse)
+RESPONSES = get_args(AnyRingResponse)
 
 u64 = st.integers(0, (1 << 64) - 1)
 stamps = st.just((1 << 63) - 1)  # No version may be above it.
@@ -135,7 +135,7 @@ def test_requests_round_trip_as_plain_messagepack(message: Any) -> None:
     assert decode_request(encode(message)) == message
 
 
-@given(st.one_of([made(kind) for kind in ANSWERS]))
+@given(st.one_of([made(kind) for kind in RESPONSES]))
 def test_responses_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
     assert decode_response(encode(message)) == message
@@ -144,9 +144,9 @@ def test_responses_round_trip_as_plain_messagepack(message: Any) -> None:
 def test_kinds_are_numbered_as_documented() -> None:
     tags = [kind.__struct_config__.tag for kind in REQUESTS]
     assert tags == [*range(1, 10), 11, *range(13, 19)]
-    assert [kind.__struct_config__.tag for kind in ANSWERS] == [1, 2, 3, 4, 6, 8, 9, 10, 11]
+    assert [kind.__struct_config__.tag for kind in RESPONSES] == [1, 2, 3, 4, 6, 8, 9, 10, 11]
     assert all(kind.__struct_fields__[:3] == ("boot", "revision", "stamp") for kind in REQUESTS)
-    assert all(kind.__struct_fields__[:3] == ("code", "revision", "stamp") for kind in ANSWERS)
+    assert all(kind.__struct_fields__[:3] == ("code", "revision", "stamp") for kind in RESPONSES)
 
 
 def attempt(data: bytes) -> None:
@@ -162,7 +162,7 @@ def test_random_bytes_are_a_message_or_a_protocol_error(data: bytes) -> None:
     attempt(data)
 
 
-@given(st.one_of([made(kind) for kind in [*REQUESTS, *ANSWERS]]), st.data())
+@given(st.one_of([made(kind) for kind in [*REQUESTS, *RESPONSES]]), st.data())
 def test_corrupt_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.DataObject) -> None:
     whole = bytearray(encode(message))
     at = data.draw(st.integers(0, len(whole) - 1))

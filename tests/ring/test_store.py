@@ -40,7 +40,7 @@ class StoreMachine(RuleBasedStateMachine):
         super().__init__()
         self.store = EntryStore(1 << 20)
         self.kept: dict[tuple[int, bytes], bytes] = {}
-        self.floors = dict.fromkeys(range(3), NO_VERSION)
+        self.gc_watermarks = dict.fromkeys(range(3), NO_VERSION)
         self.now = 0
 
     @rule(slot=slots, name=names, stamp=st.integers(1, 20), left=moments, dead=st.booleans())
@@ -85,7 +85,7 @@ class StoreMachine(RuleBasedStateMachine):
 
         self.store.purge(slot, [(name, version)])
 
-        self.floors[slot] = max(self.floors[slot], version)
+        self.gc_watermarks[slot] = max(self.gc_watermarks[slot], version)
         if entry is not None and is_tombstone(entry) and version_of(entry) == version:
             del self.kept[slot, name]
 
@@ -100,7 +100,7 @@ class StoreMachine(RuleBasedStateMachine):
         store.check()
         assert len(store) == len(self.kept)
         assert {*store.slots()} == {slot for slot, _ in self.kept}
-        assert {slot: store.gc_watermark(slot) for slot in range(3)} == self.floors
+        assert {slot: store.gc_watermark(slot) for slot in range(3)} == self.gc_watermarks
         for (slot, name), entry in self.kept.items():
             assert store.get(slot, name, self.now) == expire_if_due(entry, self.now)
         for slot in range(3):

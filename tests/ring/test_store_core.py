@@ -20,8 +20,8 @@ from tests.ring.simulation import (
     SETTINGS,
     Operation,
     Simulation,
-    judge,
-    judge_times,
+    find_expiry_violations,
+    find_violations,
     value,
     version,
 )
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.prop, pytest.mark.system]
 
 def formed(seed: int = 0, nodes: int = 5) -> Simulation:
     """Return a fault-free cluster in which every node has applied the first ring epoch."""
-    sim = Simulation(seed, nodes, calm=True)
+    sim = Simulation(seed, nodes, fault_free=True)
     sim.run(4.0)
     assert all(node.core is not None and node.core.ring.number == 1 for node in sim.nodes)
     return sim
@@ -190,7 +190,7 @@ def _slot() -> int:
 
 
 def test_joining_node_takes_its_share_and_nothing_is_lost() -> None:
-    sim = Simulation(11, 6, calm=True)
+    sim = Simulation(11, 6, fault_free=True)
     sim.crash(5)
     sim.run(4.0)
     puts = {b"%d" % n: sim.do(n % 5, "put", b"%d" % n, n) for n in range(200)}
@@ -233,7 +233,7 @@ def test_leaving_node_hands_over_everything() -> None:
 
 def test_value_expires_everywhere_and_leaves_a_tombstone() -> None:
     sim = formed(2)
-    begun = sim.now
+    started_at = sim.now
     put = sim.do(0, "put", b"k", 7, left=1000)
     read: list[tuple[float, int | None]] = []
     for _ in range(30):
@@ -241,7 +241,7 @@ def test_value_expires_everywhere_and_leaves_a_tombstone() -> None:
         assert found is not None
         asked = sim.now
         sim.run(sim.now + 0.05)
-        read.append((asked - begun, value(found.result)))
+        read.append((asked - started_at, value(found.result)))
 
     assert put is not None
     assert all(v == 7 for at, v in read if 0.05 < at < 0.95)
@@ -353,7 +353,7 @@ def test_no_acknowledged_write_is_lost_and_reads_are_monotonic(seed: int) -> Non
         sim.check()
     sim.run(sim.now + 10.0)
 
-    assert judge(sim.history) == []
+    assert find_violations(sim.history) == []
     assert sum(isinstance(o.result, int) for o in sim.history) > 100
 
 
@@ -440,10 +440,10 @@ def test_cancelled_operations_leave_no_state_and_lose_no_write(seed: int) -> Non
     inject_faults(sim, chance, 3)
 
     stop()
-    sim.calm, sim.loss = True, 0.0
+    sim.fault_free, sim.loss = True, 0.0
     sim.run(sim.now + 15.0)
 
-    assert judge(sim.history) == []
+    assert find_violations(sim.history) == []
     assert any(o.ended == inf for o in sim.history)
     for _ in range(3):
         if sim.leftovers():  # A comparison may be in progress.
@@ -461,8 +461,8 @@ def test_no_read_returns_an_expired_value(seed: int) -> None:
     users(sim, chance, lefts=(0, 200, 1000, 5000), one=True)
     inject_faults(sim, chance, 3)
 
-    assert judge_times(sim.history) == []
-    assert judge([o for o in sim.history if not o.one]) == []
+    assert find_expiry_violations(sim.history) == []
+    assert find_violations([o for o in sim.history if not o.one]) == []
     ended = [o for o in sim.history if o.kind == "get" and isinstance(o.result, bytes)]
     assert sum(value(o.result) is None for o in ended) > 100
 
@@ -486,7 +486,7 @@ def test_writes_are_lost_only_with_a_majority_of_owners(seed: int) -> None:
         sim.check()
 
     assert sim.losses
-    assert judge(sim.history, sim.losses) == []
+    assert find_violations(sim.history, sim.losses) == []
 
 
 @pytest.mark.slow
@@ -506,7 +506,7 @@ def test_late_messages_resurrect_no_deleted_key_after_a_purge(seed: int) -> None
     stop()
     sim.run(sim.now + 10.0)
 
-    assert judge(sim.history) == []
+    assert find_violations(sim.history) == []
 
 
 @pytest.mark.slow
@@ -525,12 +525,12 @@ def test_tombstones_of_deleted_keys_are_purged_everywhere(seed: int) -> None:
     stop = users(sim, chance)
     inject_faults(sim, chance)
     stop()
-    sim.calm, sim.loss = True, 0.0
+    sim.fault_free, sim.loss = True, 0.0
     sim.run(sim.now + 20.0)
 
-    gone = [key for key, done in deleted.items() if done and isinstance(done.result, int)]
-    assert len(gone) > 20
-    for key in gone:
+    removed = [key for key, done in deleted.items() if done and isinstance(done.result, int)]
+    assert len(removed) > 20
+    for key in removed:
         assert value(done(sim, sim.do(chance.randrange(5), "get", key))) is None
         assert sim.entries(key) == [None] * 3
 
@@ -539,7 +539,7 @@ def test_tombstones_of_deleted_keys_are_purged_everywhere(seed: int) -> None:
 @pytest.mark.seeds(1)
 def test_node_offline_for_longer_than_tombstones_last_resurrects_no_deleted_key(seed: int) -> None:
     brief = replace(SETTINGS, tombstone_window=4.0, compare_interval=1.0)
-    sim = Simulation(seed, 5, calm=True, settings=brief)
+    sim = Simulation(seed, 5, fault_free=True, settings=brief)
     sim.run(4.0)
     keys = [b"d%d" % n for n in range(40)]
     for n, key in enumerate(keys):

@@ -93,11 +93,13 @@ def test_a_repair_or_transfer_stores_the_ttl_that_remains_on_arrival() -> None:
         harness.perform()
         head = (0, core.ring.revision, core.stamp())
         sent = int(harness.now * 1000.0)
-        harness.tell(
+        harness.respond_to(
             harness.asks.pop(), ListSlotResponse(*head, False, ((name, value(60)[:16]),), sent=sent)
         )
         harness.now += delay
-        harness.tell(harness.asks.pop(), FetchKeysResponse(*head, ((name, value(60)),), sent=sent))
+        harness.respond_to(
+            harness.asks.pop(), FetchKeysResponse(*head, ((name, value(60)),), sent=sent)
+        )
         entry = core.replica.store.get(harness.slot, name, 0)
         assert entry is not None
         ends.append(expiry_of(entry) / 1000.0 - harness.now)

@@ -12,7 +12,7 @@ from tests.ring.log import Log, owner
 from tests.ring.simulation import SETTINGS
 
 
-def whole(names: str, epoch: int) -> dict[ReplicaOwner, int]:
+def in_sync(names: str, epoch: int) -> dict[ReplicaOwner, int]:
     return {owner(name): epoch for name in names}
 
 
@@ -24,21 +24,21 @@ def test_slot_counts_unless_all_its_owners_are_in_sync_in_the_newest_epoch() -> 
     log = Log().propose("abcd")
     ring = log.state.ring()
 
-    assert ring.under_replicated(whole("abcd", 1)) == 0
-    assert ring.under_replicated(whole("abc", 1)) == len(ring.slots_of(owner("d")))
+    assert ring.under_replicated(in_sync("abcd", 1)) == 0
+    assert ring.under_replicated(in_sync("abc", 1)) == len(ring.slots_of(owner("d")))
 
     log.propose("abcde")
     joint = len(log.state.joint())
     log.settle()
     assert 0 < joint < SLOTS
-    assert log.state.ring().under_replicated(whole("abcde", 1)) == SLOTS
-    assert log.state.ring().under_replicated(whole("abcde", 2)) == 0
+    assert log.state.ring().under_replicated(in_sync("abcde", 1)) == SLOTS
+    assert log.state.ring().under_replicated(in_sync("abcde", 2)) == 0
 
 
 def test_slots_whose_owners_change_count() -> None:
     log = Log().propose("abcd").propose("abcde")
 
-    assert log.state.ring().under_replicated(whole("abcde", 2)) == len(log.state.joint())
+    assert log.state.ring().under_replicated(in_sync("abcde", 2)) == len(log.state.joint())
 
 
 def test_suspect_and_restarted_owners_do_not_count() -> None:

@@ -51,7 +51,7 @@ class Sent(msgspec.Struct, frozen=True):
 Script = Callable[[Sent], Awaitable[ResponseFrame]]
 
 
-async def answers(sent: Sent) -> ResponseFrame:
+async def responds(sent: Sent) -> ResponseFrame:
     """Echo after 10 ms."""
     await trio.sleep(0.010)
     return ResponseFrame(1, LOAD, 0, sent.body)
@@ -75,7 +75,7 @@ async def hangs(sent: Sent) -> ResponseFrame:
     raise UncertainError("no answer in time", reason="deadline")
 
 
-def refused() -> UnavailableError:
+def connection_refused() -> UnavailableError:
     return UnavailableError("connection refused", reason="connection_refused")
 
 
@@ -106,15 +106,15 @@ class FakeKernel:
         self.metrics = Registry()
         self.recorder = new_recorder()
         self.health = FakeHealth()
-        self.access = Authorizer("", lambda refused: None)
+        self.access = Authorizer("", lambda denial: None)
         self.node_id = node(0)
         self.settings = Settings()
-        self.access = Authorizer("", lambda refused: None)
+        self.access = Authorizer("", lambda denial: None)
         self.reason = str
         self.sent: list[Sent] = []
-        self.notes: list[object] = []
+        self.diagnostics: list[object] = []
         self.scripts: dict[NodeId, Script] = {}
-        self.default: Script = answers
+        self.default: Script = responds
         self._observers: list[Callable[[], None]] = []
         self._members: dict[NodeId, GossipMember] = {}
         self.runtime = Runtime(
@@ -123,13 +123,13 @@ class FakeKernel:
             entropy=bytes,
             network=cast(Any, None),
             disk=cast(Any, None),
-            observe=lambda source, note: self.notes.append(note),
+            observe=lambda source, diagnostic: self.diagnostics.append(diagnostic),
         )
         for number in numbers:
             self.join(number, service)
 
-    def emit(self, source: str, note: object) -> None:
-        self.runtime.observe(source, note)
+    def emit(self, source: str, diagnostic: object) -> None:
+        self.runtime.observe(source, diagnostic)
 
     def join(
         self,

@@ -94,8 +94,8 @@ class Model:
         self.picked: Counter[int] = Counter()
         self.latencies: dict[int, list[float]] = {n: [] for n in range(instances)}
         self.failures = 0
-        self.refused = 0
-        self.notes: list[object] = []
+        self.rejected = 0
+        self.diagnostics: list[object] = []
         self._random = random.Random(f"world/{seed}")
         self._rate = load * instances * workers / DEMAND_MEAN
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -108,14 +108,14 @@ class Model:
     def _caller(self, name: str, policy: Policy) -> EndpointView:
         generator = random.Random(name)
         view = ServiceView("shop", name, generator)
-        endpoint = EndpointView("shop.buy", view, policy, generator, self.notes.append)
+        endpoint = EndpointView("shop.buy", view, policy, generator, self.diagnostics.append)
         view.endpoints["shop.buy"] = endpoint
         return endpoint
 
     def run(self, until: float) -> None:
         """Reset the counters, then simulate until the time `until`."""
         self.picked.clear()
-        self.failures = self.refused = 0
+        self.failures = self.rejected = 0
         for latencies in self.latencies.values():
             latencies.clear()
         while self._events[0][0] <= until:
@@ -145,7 +145,7 @@ class Model:
         try:
             candidate = endpoint.choose(self.now, tried={}, declined={})
         except CircuitOpenError:
-            self.refused += 1
+            self.rejected += 1
             return
         assert candidate is not None
         number = int(candidate.node_id, 16)
@@ -159,7 +159,7 @@ class Model:
         if server.is_silent:
             return
         if server.fails:
-            self._schedule(self.now + 0.001 + ONE_WAY, lambda: self._refuse(request))
+            self._schedule(self.now + 0.001 + ONE_WAY, lambda: self._reject(request))
             return
         server.queue.append(request)
         self._start(server)
@@ -177,15 +177,15 @@ class Model:
         server.busy -= 1
         server.sample(service, self.now)
         load = server.load()
-        self._schedule(self.now + ONE_WAY, lambda: self._answer(request, load))
+        self._schedule(self.now + ONE_WAY, lambda: self._respond(request, load))
         self._start(server)
 
-    def _answer(self, request: Request, load: LoadReport) -> None:
+    def _respond(self, request: Request, load: LoadReport) -> None:
         if not request.is_over:
             request.attempt.record_response(load, self.now)
             self._over(request)
 
-    def _refuse(self, request: Request) -> None:
+    def _reject(self, request: Request) -> None:
         if not request.is_over:
             self.failures += 1
             error = UnavailableError("refused", reason="deadline")

@@ -89,11 +89,11 @@ def test_if_all_instances_fail_the_breakers_stop_the_calls() -> None:
     model.run(until=10.0)
 
     model.run(until=40.0)
-    assert model.refused > 50 * model.picked.total() > 0
-    assert {type(note) for note in model.notes} == {CircuitStateChanged}
+    assert model.rejected > 50 * model.picked.total() > 0
+    assert {type(diagnostic) for diagnostic in model.diagnostics} == {CircuitStateChanged}
 
     for server in model.servers:
         server.fails = False
     model.run(until=90.0)
     model.run(until=100.0)
-    assert (model.failures, model.refused) == (0, 0)
+    assert (model.failures, model.rejected) == (0, 0)

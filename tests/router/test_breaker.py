@@ -32,14 +32,14 @@ class Service:
 
     def __init__(self, count: int = 1, settings: Breaker | None = None) -> None:
         self.now = 100.0
-        self.notes: list[CircuitStateChanged] = []
+        self.diagnostics: list[CircuitStateChanged] = []
         self.settings = settings or Breaker()
         self.nodes = [Candidate(f"n{number}") for number in range(count)]
         self.circuits = EndpointCircuits("shop.buy", self.settings, WithoutJitter(), self._observe)
 
-    def _observe(self, note: object) -> None:
-        assert isinstance(note, CircuitStateChanged)
-        self.notes.append(note)
+    def _observe(self, diagnostic: object) -> None:
+        assert isinstance(diagnostic, CircuitStateChanged)
+        self.diagnostics.append(diagnostic)
 
     def begin(self, number: int = 0) -> CircuitPermit:
         return self.circuits.begin(f"n{number}", self.now)
@@ -76,7 +76,7 @@ def test_five_consecutive_failures_open_a_circuit() -> None:
 
     assert service.usable() == []
     assert service.circuits.retry_after(service.nodes, service.now) == pytest.approx(1.0)
-    assert service.notes == [CircuitStateChanged("shop.buy", "n0", "closed", "open", 1.0)]
+    assert service.diagnostics == [CircuitStateChanged("shop.buy", "n0", "closed", "open", 1.0)]
 
 
 def test_a_success_resets_the_consecutive_failures() -> None:
@@ -190,18 +190,22 @@ def test_three_successes_close_a_circuit_and_begin_a_slow_start() -> None:
     service.now += SLOW_START / 2
     assert service.circuits.penalties(service.now) == {}
     assert service.circuits.all_healthy
-    assert [note.after for note in service.notes] == ["open", "half_open", "closed"]
+    assert [diagnostic.after for diagnostic in service.diagnostics] == [
+        "open",
+        "half_open",
+        "closed",
+    ]
 
 
 def test_each_failed_probe_doubles_the_cooldown_up_to_30_seconds() -> None:
     service = Service()
     service.fail(5)
-    waits = [service.notes[-1].wait]
+    waits = [service.diagnostics[-1].wait]
 
     for _ in range(6):
         service.now += waits[-1]
         service.fail(1)
-        waits.append(service.notes[-1].wait)
+        waits.append(service.diagnostics[-1].wait)
 
     assert waits == pytest.approx([1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0])
 
@@ -214,7 +218,7 @@ def test_closing_a_circuit_resets_its_cooldown() -> None:
 
     service.fail(5)
 
-    assert service.notes[-1].wait == pytest.approx(1.0)
+    assert service.diagnostics[-1].wait == pytest.approx(1.0)
 
 
 def test_the_cooldown_has_a_jitter_of_50_percent() -> None:
@@ -223,7 +227,7 @@ def test_the_cooldown_has_a_jitter_of_50_percent() -> None:
         service = Service()
         service.circuits.random = random.Random(seed)
         service.fail(5)
-        waits.append(service.notes[-1].wait)
+        waits.append(service.diagnostics[-1].wait)
 
     assert 0.5 <= min(waits) < 0.55
     assert 1.45 < max(waits) <= 1.5
@@ -286,7 +290,7 @@ def test_calls_in_panic_mode_do_not_change_open_circuits() -> None:
     service.fail(5, 1)
 
     assert service.state(0) == service.state(1) == CircuitState.OPEN
-    assert len(service.notes) == 2
+    assert len(service.diagnostics) == 2
 
 
 def test_the_last_healthy_instance_is_never_ejected() -> None:
@@ -338,7 +342,7 @@ def test_a_removed_instance_leaves_no_state() -> None:
     service.circuits.check()
     assert service.circuits.all_healthy
     assert service.circuits.states() == {}
-    assert service.notes == []
+    assert service.diagnostics == []
 
 
 # Random schedules.
@@ -395,7 +399,7 @@ def test_the_rules_hold_in_random_schedules(
         assert not closed or len(excluded) <= eject * len(service.nodes)
         if not usable:
             assert 0.0 < service.circuits.retry_after(service.nodes, service.now) <= 45.0
-    moves = {(note.before, note.after) for note in service.notes}
+    moves = {(diagnostic.before, diagnostic.after) for diagnostic in service.diagnostics}
     assert moves <= {
         ("closed", "open"),
         ("open", "half_open"),

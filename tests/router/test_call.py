@@ -36,13 +36,13 @@ from tests.router.fake import (
     FakeKernel,
     Script,
     Sent,
-    answers,
+    connection_refused,
     draining,
     hangs,
     lost,
     node,
     raises,
-    refused,
+    responds,
     router_on,
 )
 
@@ -100,7 +100,7 @@ async def test_the_first_retry_goes_to_another_instance_immediately(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 4))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel)
 
     error = await fails(router)
@@ -116,7 +116,7 @@ async def test_the_first_retry_goes_to_another_instance_immediately(
 
 async def test_the_arguments_are_encoded_once(autojump_clock: MockClock) -> None:
     kernel, contract = FakeKernel(range(1, 4)), Endpoint()
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
 
     await fails(router_on(kernel), contract)
 
@@ -127,7 +127,7 @@ async def test_the_arguments_are_encoded_once(autojump_clock: MockClock) -> None
 @pytest.mark.parametrize(
     ("endpoint", "make", "attempts"),
     [
-        (BUY, refused, 3),
+        (BUY, connection_refused, 3),
         (BUY, lost, 1),
         (LOOK, lost, 3),
         (LOOK, lambda: RejectedError("no"), 1),
@@ -151,7 +151,7 @@ async def test_a_single_instance_is_retried_after_a_delay(autojump_clock: MockCl
 
     async def fails_at_first(sent: Sent) -> ResponseFrame:
         if sent.attempt == 1:
-            raise refused()
+            raise connection_refused()
         return ResponseFrame(1, LOAD, 0, sent.body)
 
     kernel.default = fails_at_first
@@ -166,7 +166,7 @@ async def test_if_all_instances_were_tried_one_that_responded_is_retried(
 ) -> None:
     for number in range(10):
         kernel = FakeKernel(range(1, 3), seed=number)
-        kernel.scripts[node(1)] = raises(refused)
+        kernel.scripts[node(1)] = raises(connection_refused)
 
         async def fails_at_first(sent: Sent) -> ResponseFrame:
             if sent.attempt < 3:
@@ -194,7 +194,7 @@ async def test_if_all_calls_fail_the_retries_stay_within_the_budget(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 11))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(breaker=None))
 
     for _ in range(400):
@@ -208,7 +208,7 @@ async def test_if_all_calls_fail_the_retries_stay_within_the_budget(
 
 async def test_the_endpoints_of_a_service_share_its_budget(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 6))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(breaker=None, retry=Retry(budget=0.0)))
 
     for number in range(10):
@@ -260,7 +260,7 @@ async def test_instances_that_gossip_suspects_are_used_last(autojump_clock: Mock
 
 async def test_one_failing_instance_fails_no_call(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 11))
-    kernel.scripts[node(4)] = raises(refused)
+    kernel.scripts[node(4)] = raises(connection_refused)
     router = router_on(kernel)
 
     for _ in range(1000):
@@ -273,18 +273,18 @@ async def test_one_failing_instance_fails_no_call(autojump_clock: MockClock) -> 
 
 
 @pytest.mark.parametrize(
-    ("argument", "declared", "wanted"),
+    ("argument", "declared", "expected"),
     [(None, None, 5.0), (None, 2.0, 2.0), (0.5, 2.0, 0.5), (3.0, 2.0, 3.0)],
 )
 async def test_the_timeout_of_the_caller_overrides_that_of_the_endpoint(
-    argument: float | None, declared: float | None, wanted: float, autojump_clock: MockClock
+    argument: float | None, declared: float | None, expected: float, autojump_clock: MockClock
 ) -> None:
     kernel = FakeKernel(range(1, 2))
     contract = Endpoint(timeout=declared)
 
     await router_on(kernel)._call(contract, ("hat",), timeout=argument)
 
-    assert kernel.sent[0].deadline == pytest.approx(kernel.sent[0].at + wanted)
+    assert kernel.sent[0].deadline == pytest.approx(kernel.sent[0].at + expected)
 
 
 async def test_an_infinite_timeout_is_possible(autojump_clock: MockClock) -> None:
@@ -366,10 +366,10 @@ async def test_no_delay_extends_beyond_the_deadline(autojump_clock: MockClock) -
 
 
 @pytest.mark.parametrize(
-    ("left", "wanted"), [(0.5, 0.475), (0.02, 0.018), (100.0, 5.0), (5.1, 4.845)]
+    ("left", "expected"), [(0.5, 0.475), (0.02, 0.018), (100.0, 5.0), (5.1, 4.845)]
 )
 async def test_the_deadline_of_a_handler_limits_its_calls(
-    left: float, wanted: float, autojump_clock: MockClock
+    left: float, expected: float, autojump_clock: MockClock
 ) -> None:
     kernel = FakeKernel(range(1, 2))
     token = current_deadline.set(HandlerDeadline(trio.current_time() + left))
@@ -377,7 +377,7 @@ async def test_the_deadline_of_a_handler_limits_its_calls(
     await router_on(kernel)._call(BUY, ("hat",))
 
     current_deadline.reset(token)
-    assert kernel.sent[0].deadline == pytest.approx(kernel.sent[0].at + wanted)
+    assert kernel.sent[0].deadline == pytest.approx(kernel.sent[0].at + expected)
 
 
 @pytest.mark.parametrize("left", [0.002, 0.0, -1.0])
@@ -424,7 +424,7 @@ async def test_a_call_with_an_uncertain_attempt_ends_uncertain(
     kernel = FakeKernel(range(1, 4))
 
     async def script(sent: Sent) -> ResponseFrame:
-        raise lost() if sent.attempt == 1 else refused()
+        raise lost() if sent.attempt == 1 else connection_refused()
 
     kernel.default = script
 
@@ -482,7 +482,7 @@ async def test_a_call_that_is_not_idempotent_is_never_hedged(autojump_clock: Moc
 async def test_the_first_response_to_a_hedged_call_wins(
     autojump_clock: MockClock,
 ) -> None:
-    for first, second, wanted in ((2.0, 1.0, 2.0), (2.5, 0.5, 2.0), (9.0, 0.5, 2.0)):
+    for first, second, expected in ((2.0, 1.0, 2.0), (2.5, 0.5, 2.0), (9.0, 0.5, 2.0)):
         kernel = FakeKernel(range(1, 3))
         seen: list[str] = []
 
@@ -506,7 +506,7 @@ async def test_the_first_response_to_a_hedged_call_wins(
         # Until latencies have been measured, the hedge is sent after half the timeout.
         result = await router._call(LOOK, ("hat",), timeout=3.0)
 
-        assert trio.current_time() - began == pytest.approx(wanted, abs=0.06)
+        assert trio.current_time() - began == pytest.approx(expected, abs=0.06)
         assert len(kernel.sent) == 2
         assert seen == [node(int(result))]
         assert all(instance.in_flight == 0 for instance in router.statistics().instances)
@@ -535,7 +535,7 @@ async def test_a_failed_hedge_does_not_end_the_call(
     kernel = FakeKernel(range(1, 4))
 
     async def script(sent: Sent) -> ResponseFrame:
-        return await (slow(2.5) if sent.attempt == 1 else raises(refused))(sent)
+        return await (slow(2.5) if sent.attempt == 1 else raises(connection_refused))(sent)
 
     kernel.default = script
 
@@ -731,7 +731,7 @@ async def test_an_instance_that_joins_during_the_retries_is_used(autojump_clock:
     async def replaced(sent: Sent) -> ResponseFrame:
         kernel.leave(1)
         kernel.join(2)
-        raise refused()
+        raise connection_refused()
 
     kernel.scripts[node(1)] = replaced
 
@@ -739,7 +739,9 @@ async def test_an_instance_that_joins_during_the_retries_is_used(autojump_clock:
     assert nodes(kernel) == [1, 2]
 
 
-@pytest.mark.parametrize(("make", "kind"), [(refused, NoMemberError), (lost, UncertainError)])
+@pytest.mark.parametrize(
+    ("make", "kind"), [(connection_refused, NoMemberError), (lost, UncertainError)]
+)
 async def test_the_last_instance_may_leave_during_the_retries(
     make: Callable[[], MicroosError], kind: type[MicroosError], autojump_clock: MockClock
 ) -> None:
@@ -758,7 +760,7 @@ async def test_an_open_breaker_fails_calls_fast_with_the_time_to_wait(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         await fails(router)
@@ -772,24 +774,26 @@ async def test_an_open_breaker_fails_calls_fast_with_the_time_to_wait(
     wait = error.facts["retry_after"]
     assert isinstance(wait, float)
     assert 0.4 < wait <= 1.5
-    assert [type(note) for note in kernel.notes] == [CircuitStateChanged]
+    assert [type(diagnostic) for diagnostic in kernel.diagnostics] == [CircuitStateChanged]
 
-    kernel.default = answers
+    kernel.default = responds
     await trio.sleep(wait)
     for _ in range(3):
         assert await router._call(BUY, ("hat",)) == "hat"
-    assert [note.after for note in kernel.notes if isinstance(note, CircuitStateChanged)] == [
-        *("open", "half_open", "closed")
-    ]
+    assert [
+        diagnostic.after
+        for diagnostic in kernel.diagnostics
+        if isinstance(diagnostic, CircuitStateChanged)
+    ] == [*("open", "half_open", "closed")]
 
 
 async def test_each_endpoint_has_its_own_breaker(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         await fails(router)
-    kernel.default = answers
+    kernel.default = responds
 
     assert isinstance(await fails(router, BUY), CircuitOpenError)
     assert await router._call(LOOK, ("hat",)) == "hat"
@@ -799,7 +803,7 @@ async def test_a_half_open_breaker_lets_one_of_many_calls_through(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         await fails(router)
@@ -816,7 +820,7 @@ async def test_a_half_open_breaker_lets_one_of_many_calls_through(
 
 async def test_a_breaker_that_opens_during_the_retries_ends_them(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     policy = Policy(retry=Retry(attempts=9), breaker=Breaker(consecutive=2))
 
     error = await fails(router_on(kernel, policy=policy))
@@ -829,7 +833,7 @@ async def test_a_breaker_that_opens_during_the_retries_ends_them(autojump_clock:
 @pytest.mark.parametrize(
     ("script", "opens"),
     [
-        (raises(refused), True),
+        (raises(connection_refused), True),
         (raises(lost), True),
         (hangs, True),
         (raises(lambda: RejectedError("no"), LOAD), False),
@@ -868,7 +872,7 @@ async def test_only_responses_from_the_instance_close_a_half_open_breaker(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         await fails(router)
@@ -915,11 +919,11 @@ async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
 ) -> None:
     kernel = FakeKernel(range(1, 3))
 
-    async def never_answers(sent: Sent) -> ResponseFrame:
+    async def never_responds(sent: Sent) -> ResponseFrame:
         await trio.sleep_forever()
         raise AssertionError
 
-    kernel.scripts[node(1)] = kernel.scripts[node(2)] = never_answers
+    kernel.scripts[node(1)] = kernel.scripts[node(2)] = never_responds
     router = router_on(kernel)
 
     with trio.move_on_after(0.05):
@@ -930,7 +934,7 @@ async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
 
 async def test_a_cancelled_probe_is_replaced(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         await fails(router)
@@ -938,7 +942,7 @@ async def test_a_cancelled_probe_is_replaced(autojump_clock: MockClock) -> None:
     kernel.default = hangs
     with trio.move_on_after(0.05):
         await router._call(BUY, ("hat",))
-    kernel.default = answers
+    kernel.default = responds
 
     assert await router._call(BUY, ("hat",)) == "hat"
 
@@ -954,7 +958,7 @@ async def test_calls_with_the_same_key_go_to_the_same_usable_instance(
     for _ in range(20):
         await router._call(BUY, ("hat",), key="customer-7")
     (home,) = set(nodes(kernel))
-    kernel.scripts[node(home)] = raises(refused)
+    kernel.scripts[node(home)] = raises(connection_refused)
     kernel.sent.clear()
 
     for _ in range(20):

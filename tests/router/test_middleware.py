@@ -13,7 +13,15 @@ from microos.errors import UnavailableError
 from microos.router import OutgoingCall, compose, middleware
 from microos.router._middleware import CallMiddleware, Proceed, filter_middleware
 from microos.rpc.messages import ResponseFrame
-from tests.router.fake import LOAD, Endpoint, FakeKernel, Sent, raises, refused, router_on
+from tests.router.fake import (
+    LOAD,
+    Endpoint,
+    FakeKernel,
+    Sent,
+    connection_refused,
+    raises,
+    router_on,
+)
 
 SHOP = Endpoint()
 
@@ -78,7 +86,7 @@ async def test_call_middleware_runs_once_and_attempt_middleware_per_attempt(
 
     async def fails_at_first(sent: Sent) -> ResponseFrame:
         if sent.attempt == 1:
-            raise refused()
+            raise connection_refused()
         return ResponseFrame(1, LOAD, 0, sent.body)
 
     kernel.default = fails_at_first
@@ -289,7 +297,7 @@ async def test_the_breaker_counts_errors_that_middleware_hides(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
 
     @middleware("attempt")
     async def hide(call: OutgoingCall, proceed: Proceed) -> Any:

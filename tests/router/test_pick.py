@@ -42,7 +42,7 @@ class Instances:
     def __getitem__(self, number: int) -> Candidate:
         return next(c for c in self.balancer.candidates if c.node_id == name(number))
 
-    def answer(self, number: int, *, queue: int = 0, service: float = 0.01, cap: int = 1) -> None:
+    def respond(self, number: int, *, queue: int = 0, service: float = 0.01, cap: int = 1) -> None:
         load = LoadReport(queue, int(service * 1e6), cap)
         self.balancer.record_response(self[number], self.averages, load, self.now)
 
@@ -60,10 +60,10 @@ class Instances:
         return Counter(self.pick() for _ in range(times))
 
 
-def after_answers(count: int, *, callers: int = 1) -> Instances:
+def after_responses(count: int, *, callers: int = 1) -> Instances:
     instances = Instances(count, callers=callers)
     for number in range(count):
-        instances.answer(number)
+        instances.respond(number)
     return instances
 
 
@@ -73,16 +73,16 @@ def after_answers(count: int, *, callers: int = 1) -> Instances:
 def test_a_reported_queue_has_half_the_weight_in_the_average() -> None:
     instances = Instances(3)
 
-    instances.answer(0, queue=8)
-    instances.answer(0, queue=8)
+    instances.respond(0, queue=8)
+    instances.respond(0, queue=8)
 
     assert instances[0].queue == 6.0
 
 
 def test_slowness_is_the_ratio_to_the_mean_of_the_endpoint() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
 
-    instances.answer(0, service=0.03)
+    instances.respond(0, service=0.03)
 
     mean = 0.01 + 0.02 * (0.03 - 0.01)
     assert instances.averages.service_time == pytest.approx(mean)
@@ -90,17 +90,17 @@ def test_slowness_is_the_ratio_to_the_mean_of_the_endpoint() -> None:
 
 
 def test_slowness_decays_before_it_is_updated() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     instances[0].slowness, instances[0].slowness_at = 9.0, instances.now - 2.0
 
-    instances.answer(0)
+    instances.respond(0)
 
     aged = 1.0 + 8.0 * math.exp(-1.0)
     assert instances[0].slowness == pytest.approx(aged + 0.5 * (1.0 - aged))
 
 
 def test_a_failure_updates_the_queue_but_not_the_slowness() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     instances[0].suspect_until = instances.now + 1.0
 
     instances.balancer.record_load(instances[0], LoadReport(4, 1), instances.now)
@@ -115,7 +115,7 @@ def test_a_failure_updates_the_queue_but_not_the_slowness() -> None:
     "load", [LoadReport(-5, -5, -5, 0), LoadReport(0, 0, 0, 0), LoadReport(2**63, 2**63, 2**63, 0)]
 )
 def test_an_out_of_range_report_is_clamped(load: LoadReport) -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
 
     for _ in range(50):
         instances.balancer.record_response(instances[0], instances.averages, load, instances.now)
@@ -125,7 +125,7 @@ def test_an_out_of_range_report_is_clamped(load: LoadReport) -> None:
 
 
 def test_a_response_without_a_report_ends_the_suspicion() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     instances.balancer.failed(instances[0], instances.now)
 
     instances.balancer.record_response(instances[0], instances.averages, None, instances.now)
@@ -138,9 +138,9 @@ def test_a_response_without_a_report_ends_the_suspicion() -> None:
 
 
 def test_the_shorter_queue_is_preferred() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     for number, queue in enumerate((6, 2, 6)):
-        instances.answer(number, queue=queue)
+        instances.respond(number, queue=queue)
 
     assert instances.picks() == {1: 400}
 
@@ -149,7 +149,7 @@ def test_the_faster_instance_is_preferred() -> None:
     instances = Instances(3)
     for _ in range(20):
         for number, service in enumerate((0.02, 0.02, 0.01)):
-            instances.answer(number, queue=1, service=service)
+            instances.respond(number, queue=1, service=service)
 
     assert instances.picks() == {2: 400}
 
@@ -158,17 +158,17 @@ def test_an_instance_with_more_parallelism_is_preferred() -> None:
     instances = Instances(3)
     for _ in range(20):
         for number, cap in enumerate((1, 8, 1)):
-            instances.answer(number, queue=4, cap=cap)
+            instances.respond(number, queue=4, cap=cap)
 
     assert instances.picks() == {1: 400}
 
 
 def test_calls_in_flight_count_once_for_every_two_callers() -> None:
-    alone, among_many = after_answers(3, callers=1), after_answers(3, callers=20)
+    alone, among_many = after_responses(3, callers=1), after_responses(3, callers=20)
     for instances in (alone, among_many):
-        instances.answer(0, queue=0)
-        instances.answer(1, queue=8)
-        instances.answer(2, queue=8)
+        instances.respond(0, queue=0)
+        instances.respond(1, queue=8)
+        instances.respond(2, queue=8)
         instances.send(0)
 
     assert alone.pick() == 0
@@ -176,7 +176,7 @@ def test_calls_in_flight_count_once_for_every_two_callers() -> None:
 
 
 def test_the_score_is_quadratic_in_the_queue_and_linear_in_slowness() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     instances[0].queue = 1.0
     for number in (1, 2):
         instances[number].slowness = 3.0
@@ -188,18 +188,18 @@ def test_the_score_is_quadratic_in_the_queue_and_linear_in_slowness() -> None:
 
 
 def test_old_reports_are_replaced_by_the_mean_of_all() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     for number, queue in enumerate((9, 0, 0)):
-        instances.answer(number, queue=queue)
+        instances.respond(number, queue=queue)
     instances.now += 20.0
 
     assert set(instances.picks()) == {0, 1, 2}
 
 
 def test_a_slow_instance_is_picked_again_after_some_time() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     for _ in range(20):
-        instances.answer(0, service=0.1)
+        instances.respond(0, service=0.1)
     assert 0 not in instances.picks()
 
     instances.now += 15.0
@@ -208,7 +208,7 @@ def test_a_slow_instance_is_picked_again_after_some_time() -> None:
 
 
 def test_a_penalty_multiplies_the_score() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
 
     assert all(instances.pick({name(0): 10.0}) != 0 for _ in range(200))
     assert {instances.pick({name(0): 1.01}) for _ in range(200)} == {0, 1, 2}
@@ -226,7 +226,7 @@ def test_without_reports_the_fewest_calls_in_flight_decide(count: int) -> None:
 
 def test_ties_are_broken_at_random() -> None:
     assert min(Instances(5).picks().values()) > 40
-    assert min(after_answers(5).picks().values()) > 40
+    assert min(after_responses(5).picks().values()) > 40
 
 
 def test_a_single_instance_is_picked_even_if_it_is_suspect() -> None:
@@ -242,7 +242,7 @@ def test_a_single_instance_is_picked_even_if_it_is_suspect() -> None:
 
 @pytest.mark.parametrize("count", [2, 5])
 def test_one_failure_makes_an_instance_suspect_for_a_second(count: int) -> None:
-    instances = after_answers(count)
+    instances = after_responses(count)
 
     instances.balancer.failed(instances[0], instances.now)
 
@@ -252,7 +252,7 @@ def test_one_failure_makes_an_instance_suspect_for_a_second(count: int) -> None:
 
 
 def test_each_suspicion_lasts_twice_as_long() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     waits = []
     for _ in range(8):
         instances.balancer.failed(instances[0], instances.now)
@@ -266,7 +266,7 @@ def test_each_suspicion_lasts_twice_as_long() -> None:
 
 
 def test_a_failure_of_half_weight_is_suspected_half_as_long() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
 
     instances.balancer.failed(instances[0], instances.now, 0.5)
 
@@ -275,11 +275,11 @@ def test_a_failure_of_half_weight_is_suspected_half_as_long() -> None:
 
 @pytest.mark.parametrize("count", [2, 5])
 def test_suspects_are_picked_only_if_all_instances_are_suspect(count: int) -> None:
-    instances = after_answers(count)
+    instances = after_responses(count)
     instances.balancer.failed(instances[0], instances.now)
     for number in range(1, count):
         for _ in range(20):
-            instances.answer(number, queue=1000)
+            instances.respond(number, queue=1000)
         for _ in range(100):
             instances.send(number)
 
@@ -291,7 +291,7 @@ def test_suspects_are_picked_only_if_all_instances_are_suspect(count: int) -> No
 
 @pytest.mark.parametrize("count", [2, 5])
 def test_instances_that_gossip_suspects_are_picked_last(count: int) -> None:
-    instances = after_answers(count)
+    instances = after_responses(count)
     instances.balancer.sync([(name(n), n == 0) for n in range(count)])
     for number in range(1, count):
         instances.balancer.failed(instances[number], instances.now)
@@ -301,7 +301,7 @@ def test_instances_that_gossip_suspects_are_picked_last(count: int) -> None:
 
 @pytest.mark.parametrize("count", [2, 5])
 def test_a_late_response_makes_an_instance_suspect(count: int) -> None:
-    instances = after_answers(count)
+    instances = after_responses(count)
     number = instances.send(0)
     instances.now += 0.19
     assert not instances.balancer.is_suspect(instances[0], instances.now)
@@ -315,9 +315,9 @@ def test_a_late_response_makes_an_instance_suspect(count: int) -> None:
 
 
 def test_a_late_response_explained_by_the_queue_raises_no_suspicion() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     for _ in range(20):
-        instances.answer(0, queue=10)
+        instances.respond(0, queue=10)
     instances.send(0)
 
     instances.now += 1.0
@@ -326,7 +326,7 @@ def test_a_late_response_explained_by_the_queue_raises_no_suspicion() -> None:
 
 
 def test_a_draining_instance_is_avoided_until_its_next_report() -> None:
-    instances = after_answers(3)
+    instances = after_responses(3)
     instances.balancer.record_response(
         instances[0], instances.averages, LoadReport(0, 10_000, 1, 1), instances.now
     )
@@ -334,7 +334,7 @@ def test_a_draining_instance_is_avoided_until_its_next_report() -> None:
     instances.now += DRAIN_WAIT - 0.1
     assert 0 not in instances.picks()
 
-    instances.answer(0)
+    instances.respond(0)
     assert instances[0].suspect_until == -math.inf
 
 
@@ -344,22 +344,22 @@ def test_a_draining_instance_is_avoided_until_its_next_report() -> None:
 def test_of_many_candidates_those_with_new_reports_and_random_ones_are_scored() -> None:
     instances = Instances(100)
     for number in range(100):
-        instances.answer(number, queue=9)
+        instances.respond(number, queue=9)
     for number in range(50, 50 + SHORTLIST_RECENT):
         for _ in range(20):
-            instances.answer(number, queue=0)
+            instances.respond(number, queue=0)
 
     assert set(instances.picks()) <= set(range(50, 50 + SHORTLIST_RECENT))
     for number in range(50, 50 + SHORTLIST_RECENT):
         for _ in range(20):
-            instances.answer(number, queue=500)
+            instances.respond(number, queue=500)
     explored = [number for number in instances.picks().elements() if number not in range(50, 66)]
     assert len(explored) > 350
     assert len({*explored}) > 50
 
 
 def test_only_the_given_candidates_are_picked_among_many() -> None:
-    instances = after_answers(100)
+    instances = after_responses(100)
     some = [c for c in instances.balancer.candidates if int(c.node_id, 16) % 2]
     assert len(some) > CANDIDATES_MAX
 
@@ -383,14 +383,16 @@ def test_each_caller_uses_its_own_subset_of_very_many_instances() -> None:
 
 
 def test_sync_removes_only_the_instances_that_are_gone() -> None:
-    instances = after_answers(3)
-    gone = instances[0]
+    instances = after_responses(3)
+    removed = instances[0]
     number = instances.send(0)
 
     assert instances.balancer.sync([(name(1), False), (name(3), False)]) == [name(0), name(2)]
 
-    instances.balancer.record_response(gone, instances.averages, LoadReport(1, 1000), instances.now)
-    instances.balancer.ended(gone, number)
+    instances.balancer.record_response(
+        removed, instances.averages, LoadReport(1, 1000), instances.now
+    )
+    instances.balancer.ended(removed, number)
     instances.balancer.check()
     assert instances[1].reported_at == instances.now
     assert [c.node_id for c in instances.balancer.candidates] == [name(1), name(3)]
@@ -527,15 +529,15 @@ def test_picks_are_valid_in_random_schedules(
 def test_picking_one_of_fifty_takes_microseconds() -> None:
     instances = Instances(50, callers=10)
     for number in range(50):
-        instances.answer(number, queue=number % 5, service=0.001 * (1 + number % 7))
+        instances.respond(number, queue=number % 5, service=0.001 * (1 + number % 7))
     candidates = instances.balancer.candidates
 
     best = math.inf
     for _ in range(20):
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         for _ in range(100):
             instances.balancer.least_load(candidates, instances.now, NO_PENALTIES)
-        best = min(best, (time.perf_counter() - begun) / 100)
+        best = min(best, (time.perf_counter() - started_at) / 100)
 
     print(f"router pick of 50 {best * 1e6:.1f} us of 20 us")
     assert best < 200e-6

@@ -41,15 +41,15 @@ def test_the_limits_of_the_ranges_are_valid() -> None:
 
 
 @pytest.mark.parametrize(
-    ("field", "wanted"),
+    ("field", "expected"),
     [
         ("pick", "LeastLoad or RoundRobin or Random"),
         ("retry", "Retry or None"),
         ("breaker", "Breaker or None"),
     ],
 )
-def test_a_field_of_the_wrong_type_is_rejected(field: str, wanted: str) -> None:
-    with pytest.raises(ValueError, match=f"Policy.{field} must be {wanted}, got 3"):
+def test_a_field_of_the_wrong_type_is_rejected(field: str, expected: str) -> None:
+    with pytest.raises(ValueError, match=f"Policy.{field} must be {expected}, got 3"):
         Policy(**{field: 3})  # type: ignore[arg-type]
 
 

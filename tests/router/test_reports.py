@@ -23,14 +23,14 @@ from microos._cluster.membership.health import (
 from microos.router._pick import LoadBalancer
 from microos.router._reports import FailureReports
 from tests.gossip.network import Process, Simulation
-from tests.router.fake import Endpoint, FakeKernel, node, raises, refused, router_on
+from tests.router.fake import Endpoint, FakeKernel, connection_refused, node, raises, router_on
 
 BUY = Endpoint()
 
 
 async def test_a_report_expires_after_the_last_failure(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
-    kernel.scripts[node(1)] = raises(refused)
+    kernel.scripts[node(1)] = raises(connection_refused)
     router = router_on(kernel)
     while not kernel.health.failing:
         await router._call(BUY, ("book",))
@@ -43,7 +43,7 @@ async def test_a_report_expires_after_the_last_failure(autojump_clock: MockClock
 
 async def test_a_success_clears_a_report(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel)
     with pytest.raises(Exception, match="refused"):
         await router._call(BUY, ("book",))

@@ -55,7 +55,7 @@ class FailingCall:
         return pause
 
 
-def refused() -> UnavailableError:
+def connection_refused() -> UnavailableError:
     return UnavailableError("refused", reason="connection_refused")
 
 
@@ -70,7 +70,7 @@ def draining() -> UnavailableError:
 @pytest.mark.parametrize(
     ("error", "idempotent", "again"),
     [
-        (refused(), False, True),
+        (connection_refused(), False, True),
         (OverloadedError("full"), False, True),
         (lost(), True, True),
         (lost(), False, False),
@@ -88,11 +88,11 @@ def test_the_error_class_determines_whether_to_retry(
 
 
 def test_the_first_retry_is_immediate_if_there_is_another_instance() -> None:
-    assert FailingCall().fail(refused()) == 0.0
+    assert FailingCall().fail(connection_refused()) == 0.0
 
 
 def test_a_single_instance_is_retried_after_a_delay() -> None:
-    pause = FailingCall(has_untried=False).fail(refused())
+    pause = FailingCall(has_untried=False).fail(connection_refused())
 
     assert pause is not None
     assert 0.0 < pause <= 0.025
@@ -103,7 +103,7 @@ def test_later_delays_use_exponential_backoff_with_full_jitter(seed: int) -> Non
     call = FailingCall(retry=Retry(attempts=9, budget=1.0))
     call.random = random.Random(seed)
 
-    pauses = [call.fail(refused()) for _ in range(8)]
+    pauses = [call.fail(connection_refused()) for _ in range(8)]
 
     for number, pause in enumerate(pauses):
         assert pause is not None
@@ -115,8 +115,8 @@ def test_the_jitter_ranges_from_zero_to_the_ceiling() -> None:
     for seed in range(200):
         call = FailingCall()
         call.random = random.Random(seed)
-        call.fail(refused())
-        pauses.append(call.fail(refused()) or 0.0)
+        call.fail(connection_refused())
+        pauses.append(call.fail(connection_refused()) or 0.0)
 
     assert min(pauses) < 0.005
     assert max(pauses) > 0.045
@@ -125,13 +125,13 @@ def test_the_jitter_ranges_from_zero_to_the_ceiling() -> None:
 def test_the_number_of_attempts_is_limited() -> None:
     call = FailingCall(retry=Retry(attempts=3, budget=1.0))
 
-    pauses = [call.fail(refused()) for _ in range(3)]
+    pauses = [call.fail(connection_refused()) for _ in range(3)]
 
     assert [pause is None for pause in pauses] == [False, False, True]
 
 
 def test_without_a_retry_policy_there_is_one_attempt() -> None:
-    assert FailingCall(retry=None).fail(refused()) is None
+    assert FailingCall(retry=None).fail(connection_refused()) is None
 
 
 def test_the_callee_sets_the_minimum_delay() -> None:
@@ -154,7 +154,7 @@ def test_there_is_no_retry_after_the_deadline() -> None:
     call = FailingCall(deadline=10.0)
     call.now = 10.0
 
-    assert call.fail(refused()) is None
+    assert call.fail(connection_refused()) is None
     assert call.fail(draining()) is None
     assert call.budget.used == 0
 
@@ -162,14 +162,14 @@ def test_there_is_no_retry_after_the_deadline() -> None:
 def test_a_delay_beyond_the_deadline_ends_the_call_without_cost_to_the_budget() -> None:
     call = FailingCall(deadline=1e-9, has_untried=False)
 
-    assert call.fail(refused()) is None
+    assert call.fail(connection_refused()) is None
     assert call.budget.used == 0
 
 
 def test_an_empty_budget_ends_the_retries() -> None:
     call = FailingCall(retry=Retry(attempts=50, budget=0.0))
 
-    pauses = [call.fail(refused()) for _ in range(RESERVE + 1)]
+    pauses = [call.fail(connection_refused()) for _ in range(RESERVE + 1)]
 
     assert None not in pauses[:RESERVE]
     assert pauses[RESERVE] is None
@@ -183,7 +183,7 @@ def test_rejections_by_draining_instances_cost_neither_budget_nor_attempts() -> 
     assert call.budget.used == 0
     assert call.tries.retries == 0
     assert list(call.tries.declined) == [f"n{n}" for n in range(7)]
-    assert call.fail(refused()) == 0.0
+    assert call.fail(connection_refused()) == 0.0
 
 
 def test_a_draining_instance_is_replaced_even_without_a_retry_policy() -> None:
@@ -204,7 +204,7 @@ def test_the_error_of_a_single_attempt_is_unchanged() -> None:
 def test_an_uncertain_attempt_makes_the_final_error_uncertain() -> None:
     call = FailingCall()
     call.fail(lost())
-    call.fail(refused())
+    call.fail(connection_refused())
 
     ending = call.tries.final_error(NoMemberError("all gone", reason="none_usable"))
 
@@ -224,16 +224,16 @@ def test_a_deadline_after_an_uncertain_attempt_is_an_uncertain_deadline() -> Non
 
 
 def test_a_response_after_an_uncertain_attempt_is_unchanged() -> None:
-    call, answer = FailingCall(), RemoteError("raised")
+    call, response = FailingCall(), RemoteError("raised")
     call.fail(lost())
 
-    assert call.tries.final_error(answer) is answer
+    assert call.tries.final_error(response) is response
 
 
 def test_the_caller_does_not_retry_an_error_that_was_already_retried() -> None:
     call = FailingCall(retry=Retry(attempts=2))
-    call.fail(refused())
-    error = refused()
+    call.fail(connection_refused())
+    error = connection_refused()
     assert call.fail(error) is None
 
     assert call.tries.final_error(error).facts["retried"] is True
@@ -241,7 +241,12 @@ def test_the_caller_does_not_retry_an_error_that_was_already_retried() -> None:
     assert outer.fail(error) is None
 
 
-ERRORS: list[Callable[[], MicroosError]] = [refused, lost, draining, lambda: RemoteError("raised")]
+ERRORS: list[Callable[[], MicroosError]] = [
+    connection_refused,
+    lost,
+    draining,
+    lambda: RemoteError("raised"),
+]
 
 
 @given(

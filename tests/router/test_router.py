@@ -15,11 +15,11 @@ from microos.router import Breaker, Policy, Retry
 from tests.router.fake import (
     Endpoint,
     FakeKernel,
-    answers,
+    connection_refused,
     hangs,
     node,
     raises,
-    refused,
+    responds,
     router_on,
 )
 
@@ -33,7 +33,7 @@ def attempts(count: int) -> Policy:
 async def attempts_of(name: str, *patterns: tuple[str, int]) -> int:
     """Return the number of attempts of a failing call under these policies."""
     kernel = FakeKernel(range(1, 10), service=name.rpartition(".")[0])
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel)
     for pattern, count in patterns:
         router.apply(pattern, attempts(count))
@@ -43,7 +43,7 @@ async def attempts_of(name: str, *patterns: tuple[str, int]) -> int:
 
 
 @pytest.mark.parametrize(
-    ("patterns", "wanted"),
+    ("patterns", "expected"),
     [
         ((), 3),
         ((("*", 1),), 1),
@@ -54,9 +54,9 @@ async def attempts_of(name: str, *patterns: tuple[str, int]) -> int:
     ],
 )
 async def test_the_most_specific_pattern_wins_and_the_later_among_equals(
-    patterns: tuple[tuple[str, int], ...], wanted: int, autojump_clock: MockClock
+    patterns: tuple[tuple[str, int], ...], expected: int, autojump_clock: MockClock
 ) -> None:
-    assert await attempts_of("shop.buy", *patterns) == wanted
+    assert await attempts_of("shop.buy", *patterns) == expected
 
 
 async def test_the_last_dot_separates_service_and_function(autojump_clock: MockClock) -> None:
@@ -89,7 +89,7 @@ def test_the_number_of_policies_is_limited(monkeypatch: pytest.MonkeyPatch) -> N
 
 async def test_a_policy_applies_to_new_calls(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 10))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=attempts(2))
 
     for _ in range(2):
@@ -104,7 +104,7 @@ async def test_only_a_changed_breaker_policy_resets_the_breakers(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         with pytest.raises(UnavailableError):
@@ -179,7 +179,7 @@ async def test_the_state_of_an_instance_is_removed_when_it_leaves(
     autojump_clock: MockClock,
 ) -> None:
     kernel = FakeKernel(range(1, 3))
-    kernel.default = raises(refused)
+    kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(20):
         with pytest.raises(UnavailableError):
@@ -223,7 +223,7 @@ async def test_idle_endpoints_are_evicted_at_the_limit(
         kernel.default = hangs
         nursery.start_soon(router._call, Endpoint("shop.slow"), ())
         await trio.sleep(0.001)
-        kernel.default = answers
+        kernel.default = responds
         for number in range(20):
             await router._call(Endpoint(f"shop.f{number}"), ())
             with pytest.raises(NoMemberError):

@@ -36,7 +36,7 @@ class Shop:
         self.now = 100.0
         self.view = ServiceView("shop", "me", generator)
         policy = Policy(breaker=breaker or Breaker())
-        self.buy = EndpointView("shop.buy", self.view, policy, generator, lambda note: None)
+        self.buy = EndpointView("shop.buy", self.view, policy, generator, lambda diagnostic: None)
         self.view.endpoints["shop.buy"] = self.buy
         self.view.sync([instance(n) for n in range(count)], callers=1)
 
@@ -67,7 +67,7 @@ class Shop:
         self.view.check()
 
 
-def refused(load: LoadReport | None = None) -> UnavailableError:
+def connection_refused(load: LoadReport | None = None) -> UnavailableError:
     error = UnavailableError("refused", reason="connection_refused")
     error._load = load
     return error
@@ -99,7 +99,7 @@ def test_an_instance_whose_circuit_closes_gets_a_slow_start(count: int) -> None:
     shop = Shop(count, breaker=Breaker(consecutive=1))
     for number in range(1, count):
         shop.attempt(number, IDLE)
-    shop.attempt(0, refused())
+    shop.attempt(0, connection_refused())
     assert 0 not in {shop.choose() for _ in range(100)}
     shop.now += 1.5
     for _ in range(3):
@@ -119,7 +119,7 @@ def test_errors_report_the_queue_too() -> None:
     no._load = LoadReport(8, 1)
 
     shop.attempt(0, no)
-    shop.attempt(1, refused(LoadReport(6, 1)))
+    shop.attempt(1, connection_refused(LoadReport(6, 1)))
 
     assert [candidate.queue for candidate in shop.view.balancer.candidates] == [4.0, 3.0, 0.0]
 
@@ -130,7 +130,7 @@ def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     attempt = RoutedAttempt(shop.buy, candidate, shop.now)
 
     attempt.record_response(IDLE, shop.now)
-    attempt.failed(refused(), shop.now)
+    attempt.failed(connection_refused(), shop.now)
     attempt.timed_out(shop.now)
     attempt.close()
 
@@ -163,7 +163,7 @@ def test_a_draining_instance_is_avoided_but_its_circuit_stays_closed() -> None:
 
 def test_if_all_breakers_are_open_no_instance_is_chosen() -> None:
     shop = Shop(2, breaker=Breaker(consecutive=1))
-    shop.attempt(0, refused())
+    shop.attempt(0, connection_refused())
     shop.attempt(1, UnavailableError("the disk is full"))
 
     with pytest.raises(
@@ -174,25 +174,25 @@ def test_if_all_breakers_are_open_no_instance_is_chosen() -> None:
 
 def test_an_instance_that_can_be_reached_again_is_called_immediately() -> None:
     shop = Shop(2)
-    gone = [msgspec.structs.replace(instance(n), state="unreachable") for n in range(2)]
-    shop.view.sync(gone, callers=1)
+    unreachable = [msgspec.structs.replace(instance(n), state="unreachable") for n in range(2)]
+    shop.view.sync(unreachable, callers=1)
     for _ in range(5):
         shop.attempt(0, UnavailableError("no link"))
         shop.attempt(1, UnavailableError("no link"))
     with pytest.raises(CircuitOpenError):
         shop.choose()
 
-    shop.view.sync([instance(0), gone[1]], callers=1)
+    shop.view.sync([instance(0), unreachable[1]], callers=1)
 
     assert [shop.choose() for _ in range(5)] == [0] * 5
     assert not shop.view.balancer.is_suspect(shop.view.balancer.candidates[0], shop.now)
 
 
 def test_unknown_services_and_services_without_instances_have_different_reasons() -> None:
-    unknown, gone = Shop(0), Shop(1)
-    gone.view.sync([], callers=1)
+    unknown, unreachable = Shop(0), Shop(1)
+    unreachable.view.sync([], callers=1)
 
-    for shop, reason in ((unknown, "unknown_service"), (gone, "none_usable")):
+    for shop, reason in ((unknown, "unknown_service"), (unreachable, "none_usable")):
         with pytest.raises(NoMemberError) as caught:
             shop.choose()
         assert caught.value.reason == reason
@@ -252,7 +252,7 @@ def test_the_reasons_of_ranks_name_the_cause() -> None:
     near = msgspec.structs.replace(instance(0), endpoints=("buy",))
     far = msgspec.structs.replace(near, node=instance(1).node, state="unreachable")
     shop.view.sync([near, msgspec.structs.replace(far, health="critical")], callers=1)
-    wrong = EndpointView("shop.bye", shop.view, Policy(), random.Random(1), lambda note: None)
+    wrong = EndpointView("shop.bye", shop.view, Policy(), random.Random(1), lambda diagnostic: None)
 
     assert [row.ranked.reasons for row in rank(shop.buy, shop.now)] == [
         (),
@@ -307,9 +307,9 @@ def test_calls_from_an_overloaded_region_spill_over_to_another_one() -> None:
 def test_the_reason_says_whether_an_instance_is_in_another_zone_or_region(
     critical: tuple[int, ...],
 ) -> None:
-    shown = [row.ranked for row in rank(shop_at("eu/a", critical=critical).buy, 100.0)]
-    reasons = {each.zone: each.reasons for each in shown}
+    displayed = [row.ranked for row in rank(shop_at("eu/a", critical=critical).buy, 100.0)]
+    reasons = {each.zone: each.reasons for each in displayed}
 
-    assert shown[0].zone == "eu/a"
+    assert displayed[0].zone == "eu/a"
     assert "in another zone" in reasons["eu/b"]
     assert "in another region" in reasons["us/a"]

@@ -10,7 +10,7 @@ from microos.rpc.messages import ChunkFrame, ResponseFrame
 from microos.rpc.reassembly import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 
 
-def begun(size: int = 6, body: bytes = b"ab") -> BodyReassembler[ResponseFrame]:
+def started(size: int = 6, body: bytes = b"ab") -> BodyReassembler[ResponseFrame]:
     arrivals: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
     arrivals.begin(ResponseFrame(1, None, size, body))
     return arrivals
@@ -24,7 +24,7 @@ def chunk(offset: int, data: bytes, id: int = 1) -> ChunkFrame:
 def test_chunks_in_order_complete_the_body(body: bytes, cuts: set[int]) -> None:
     ends = [*sorted(cut for cut in cuts if cut < len(body)), len(body)]
     first = min(ends[0], len(body) - 1)
-    arrivals = begun(len(body), body[:first])
+    arrivals = started(len(body), body[:first])
 
     progress = [
         arrivals.add(chunk(offset, body[offset:end]))
@@ -38,14 +38,14 @@ def test_chunks_in_order_complete_the_body(body: bytes, cuts: set[int]) -> None:
 
 
 def test_a_gap_between_chunks_is_detected() -> None:
-    arrivals = begun()
+    arrivals = started()
 
     assert arrivals.add(chunk(4, b"ef")) is ReassemblyStatus.MISSING
 
 
 @pytest.mark.parametrize(("offset", "data"), [(0, b"ab"), (1, b"bc"), (2, b"cdefg"), (5, b"xx")])
 def test_a_duplicate_or_excess_chunk_violates_the_protocol(offset: int, data: bytes) -> None:
-    arrivals = begun()
+    arrivals = started()
 
     with pytest.raises(RemoteProtocolError, match=r"expected bytes 2\.\.6"):
         arrivals.add(chunk(offset, data))
@@ -56,7 +56,7 @@ def test_a_duplicate_or_excess_chunk_violates_the_protocol(offset: int, data: by
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_first_frame_with_the_whole_body_is_rejected(size: int) -> None:
     with pytest.raises(RemoteProtocolError, match="first chunk"):
-        begun(size)
+        started(size)
 
 
 def test_the_bytes_of_incomplete_bodies_are_bounded() -> None:

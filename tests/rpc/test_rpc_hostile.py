@@ -76,9 +76,9 @@ class Victim:
 @pytest.mark.seeds(20)
 def test_malformed_input_raises_only_protocol_errors(seed: int) -> None:
     rng, victim = Random(seed), Victim()
-    nonsense = MessageFuzzer(rng, lambda: range(6))
+    fuzzer = MessageFuzzer(rng, lambda: range(6))
     for _ in range(300):
-        victim.receive(encode(nonsense.of(Frame)))
+        victim.receive(encode(fuzzer.of(Frame)))
         victim.act(rng.randrange(9))
 
 

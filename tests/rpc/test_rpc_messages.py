@@ -144,7 +144,7 @@ def test_the_largest_frames_are_within_the_frame_limit() -> None:
 
 def test_a_frame_has_at_most_20_bytes_of_overhead_besides_its_send_time() -> None:
     call = CallFrame(100_000, "", 5000, 1, None, 0, b"x" * 100, sent_ms=10**9)
-    answer = ResponseFrame(100_000, LoadReport(3, 250, 1, 0), 0, b"x" * 100)
+    response = ResponseFrame(100_000, LoadReport(3, 250, 1, 0), 0, b"x" * 100)
 
     assert len(encode(call)) <= 100 + 20 + len(encode(call.sent_ms))
-    assert len(encode(answer)) <= 100 + 20
+    assert len(encode(response)) <= 100 + 20

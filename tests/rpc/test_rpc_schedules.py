@@ -60,7 +60,7 @@ class Walk:
         self.ends = (End(b"a"), End(b"b"))
         self.now = self.random.choice([0.0, 100.0, 1e6 / 3])
         self.calls = 0
-        self.refused = 0
+        self.rejected = 0
         """The number of frames that couldn't be sent."""
         self.seen: Counter[str] = Counter()
         """The number of events of each kind."""
@@ -69,11 +69,11 @@ class Walk:
             self.take: self.random.choice([3, 10]),
             self.link_drains: self.random.choice([3, 20]),
             self.deliver: self.random.choice([5, 20]),
-            self.answer: self.random.choice([3, 10]),
+            self.respond: self.random.choice([3, 10]),
             self.fail: 1,
             self.cancel: self.random.choice([0, 1, 3]),
             self.time_passes: self.random.choice([1, 3, 9]),
-            self.link_refuses: self.random.choice([0, 0.5]),
+            self.link_rejects: self.random.choice([0, 0.5]),
             self.lose_the_link: self.random.choice([0, 0.1]),
         }
         self.steps = list(steps)
@@ -123,7 +123,7 @@ class Walk:
         for _ in range(self.random.choice([1, 1, 70])):
             end.side.core.resume(self.now)
 
-    def answer(self, end: End, other: End) -> None:
+    def respond(self, end: End, other: End) -> None:
         self.take(end, other)
         if end.handlers:
             id = self.random.choice(list(end.handlers))
@@ -148,10 +148,10 @@ class Walk:
         self.now += self.random.choice([0.0, 0.001, 0.011, 0.06])
         end.side.core.wake(self.now)
 
-    def link_refuses(self, end: End, other: End) -> None:
+    def link_rejects(self, end: End, other: End) -> None:
         """Reject the last frame, because there is no link."""
         self.take(end, other)
-        self.refused += 1
+        self.rejected += 1
         if end.side.frames:
             end.side.core.unsent(end.side.frames.pop(), UnavailableError("", reason="no_link"))
 
@@ -208,7 +208,7 @@ class Walk:
                     other.side.core.receive(end.side.frames.popleft(), self.now)
                 self.take(other, end)
                 while other.handlers:
-                    self.answer(other, end)
+                    self.respond(other, end)
         self.now += 10.0
         for end, other in ((a, b), (b, a)):
             end.side.core.wake(self.now)
@@ -249,9 +249,9 @@ def test_each_call_ends_once_with_its_response_or_an_accurate_error(
         walk.finish()
         # If the link rejected the response, a call without a deadline never ends.
         for end in walk.ends:
-            assert end.open.keys() <= (end.endless if walk.refused else set())
+            assert end.open.keys() <= (end.endless if walk.rejected else set())
         # Only a lost Cancel lets the callee count more calls than the caller does.
-        assert walk.refused or not walk.seen["OverloadedError queue_full"]
+        assert walk.rejected or not walk.seen["OverloadedError queue_full"]
         walk.lose_the_link(*walk.ends)
         for end in walk.ends:
             statistics = in_flight(end.side.core)

@@ -35,9 +35,9 @@ def keyring(*keys: bytes, label: str = "shop") -> Keyring:
 
 def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes = HEAD) -> str:
     """Return the reason why `opener` rejects a payload of `sealer`."""
-    sealed = sealer.encrypt(BootId(7), 1, HEAD, b"payload")
+    encrypted = sealer.encrypt(BootId(7), 1, HEAD, b"payload")
     with pytest.raises(DecryptionError) as caught:
-        opener.decrypt(sealer.primary_id, BootId(sender), 1, head, sealed)
+        opener.decrypt(sealer.primary_id, BootId(sender), 1, head, encrypted)
     opener.check()
     return caught.value.reason
 
@@ -82,10 +82,10 @@ def test_encryption_matches_aes_gcm_with_an_hkdf_subkey(
     info = b"microos gossip 1" + boot.to_bytes(8, "big")
     oracle = AESGCM(HKDF(SHA256(), 32, b"shop", info).derive(A))
 
-    sealed = keyring().encrypt(boot, counter, head, payload)
+    encrypted = keyring().encrypt(boot, counter, head, payload)
 
-    assert sealed == oracle.encrypt(b"\0" * 4 + counter.to_bytes(8, "big"), payload, head)
-    assert keyring(B, A).decrypt(key_id(A), boot, counter, head, sealed) == payload
+    assert encrypted == oracle.encrypt(b"\0" * 4 + counter.to_bytes(8, "big"), payload, head)
+    assert keyring(B, A).decrypt(key_id(A), boot, counter, head, encrypted) == payload
 
 
 @given(st.binary(max_size=60), st.data())
@@ -107,15 +107,15 @@ def test_decryption_requires_key_label_sender_and_header() -> None:
 
 def test_unencrypted_and_encrypted_nodes_reject_each_other() -> None:
     plain = wire.pack_datagram(5, BootId(7), 1, b"x")
-    sealed = wire.pack_datagram(5, BootId(7), 1, b"x", keyring())
+    encrypted = wire.pack_datagram(5, BootId(7), 1, b"x", keyring())
 
     with pytest.raises(DecryptionError) as at_encrypted:
         wire.unpack_datagram(plain, 5, keyring())
     with pytest.raises(DecryptionError) as at_plain:
-        wire.unpack_datagram(sealed, 5)
+        wire.unpack_datagram(encrypted, 5)
 
     assert (at_encrypted.value.reason, at_plain.value.reason) == ("plain", "encrypted")
-    assert len(sealed) == limits.DATAGRAM_HEADER + 1 + limits.DATAGRAM_TAG
+    assert len(encrypted) == limits.DATAGRAM_HEADER + 1 + limits.DATAGRAM_TAG
 
 
 def test_another_key_with_the_same_id_does_not_decrypt() -> None:
@@ -127,10 +127,10 @@ def test_another_key_with_the_same_id_does_not_decrypt() -> None:
 
     assert reason_of(keyring(twin), keyring(A)) == "forged"
     ring = keyring(A)
-    sealed = ring.encrypt(BootId(7), 1, HEAD, b"payload")
+    encrypted = ring.encrypt(BootId(7), 1, HEAD, b"payload")
     ring.replace((twin,))
     with pytest.raises(DecryptionError):
-        ring.decrypt(key_id(A), BootId(7), 1, HEAD, sealed)
+        ring.decrypt(key_id(A), BootId(7), 1, HEAD, encrypted)
 
 
 @given(boots, boots, counters)
@@ -160,14 +160,14 @@ def test_replaced_keys_apply_to_the_next_packet() -> None:
 
 
 def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
-    ring, sealer = keyring(), keyring()
-    sealed = sealer.encrypt(BootId(1), 1, HEAD, b"x")
+    ring, sender = keyring(), keyring()
+    encrypted = sender.encrypt(BootId(1), 1, HEAD, b"x")
 
     for boot in range(2, 100):
         with pytest.raises(DecryptionError):
-            ring.decrypt(ring.primary_id, BootId(boot), 1, HEAD, sealed)
+            ring.decrypt(ring.primary_id, BootId(boot), 1, HEAD, encrypted)
     assert len(ring._ciphers) == 0
-    ring.decrypt(ring.primary_id, BootId(1), 1, HEAD, sealed)
+    ring.decrypt(ring.primary_id, BootId(1), 1, HEAD, encrypted)
     assert len(ring._ciphers) == 1
     for boot in range(1, limits.SENDERS_MAX + 10):
         ring.encrypt(BootId(boot), 1, HEAD, b"x")
@@ -176,9 +176,9 @@ def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
 
 
 def test_repr_does_not_show_keys() -> None:
-    shown = repr(keyring(A, B))
+    displayed = repr(keyring(A, B))
 
-    assert shown == f"<Keyring encrypts with {key_id(A)}, accepts {key_id(A)}, {key_id(B)}>"
+    assert displayed == f"<Keyring encrypts with {key_id(A)}, accepts {key_id(A)}, {key_id(B)}>"
 
 
 def test_authorities_depend_on_keys_and_label() -> None:
@@ -209,15 +209,15 @@ def test_replay_window_matches_a_set_of_accepted_counters(
 ) -> None:
     replays = ReplayWindows()
     taken: dict[BootId, set[int]] = {}
-    begun: dict[BootId, int] = {}
+    first_accepted: dict[BootId, int] = {}
 
     for sender, counter in packets:
         if not replays.knows(sender):
             replays.begin(sender, counter, recent)
-            begun[sender] = counter - recent
+            first_accepted[sender] = counter - recent
             taken[sender] = {counter}
         known = taken[sender]
-        old = counter <= max(known) - limits.REPLAY_WINDOW or counter < begun[sender]
+        old = counter <= max(known) - limits.REPLAY_WINDOW or counter < first_accepted[sender]
         expected = not old and counter not in known
 
         assert replays.is_new(sender, counter) == expected

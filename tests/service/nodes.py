@@ -53,7 +53,7 @@ class Node:
         middleware: Sequence[Middleware] = (),
         remote_traceback: bool = False,
     ) -> None:
-        self.notes: list[object] = []
+        self.diagnostics: list[object] = []
         self.entropy = iter(range(1, 1000))
         self.served = serve_endpoints(
             services,
@@ -64,16 +64,16 @@ class Node:
             middleware=middleware,
             clock=SystemClock(),
             settings=RpcSettings(remote_traceback=remote_traceback),
-            access=Authorizer("", lambda refused: None),
+            access=Authorizer("", lambda denial: None),
         )
 
-    def _observe(self, source: str, note: object) -> None:
+    def _observe(self, source: str, diagnostic: object) -> None:
         assert source == "service"
-        self.notes.append(note)
+        self.diagnostics.append(diagnostic)
 
     async def send(self, sent: Sent) -> bytes:
-        answer = await self.served[sent.endpoint](sent)
-        return answer.body if isinstance(answer, HandlerResponse) else answer
+        response = await self.served[sent.endpoint](sent)
+        return response.body if isinstance(response, HandlerResponse) else response
 
     async def call(
         self,

@@ -36,7 +36,7 @@ def endpoint(handler: Callable[..., Any]) -> Endpoint:
     return Endpoint("shop", handler)
 
 
-async def place(order: Order, count: int = 1, note: str | None = None) -> Receipt:
+async def place(order: Order, count: int = 1, diagnostic: str | None = None) -> Receipt:
     raise AssertionError
 
 
@@ -99,7 +99,7 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("handler", "why"),
+    ("handler", "reason"),
     [
         (untyped, "`order` has no type hint"),
         (untyped_result, "`return` has no type hint"),
@@ -127,9 +127,9 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
     ],
 )
 def test_an_invalid_handler_is_rejected_when_declared(
-    handler: Callable[..., Any], why: str
+    handler: Callable[..., Any], reason: str
 ) -> None:
-    with pytest.raises(TypeError, match=why):
+    with pytest.raises(TypeError, match=reason):
         endpoint(handler)
 
 
@@ -169,7 +169,7 @@ FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1 to 3 argumen
 
 
 @pytest.mark.parametrize(
-    ("value", "declared", "path", "fault"),
+    ("value", "declared", "path", "problem"),
     [
         (({**MAP, "id": 3},), FIRST, "$[0].id", "Expected `str`, got `int`"),
         (({"id": "o", "card": "v"},), FIRST, "$[0]", "Object missing required field `total_cents`"),
@@ -181,15 +181,15 @@ FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1 to 3 argumen
     ],
 )
 def test_a_wrong_argument_is_a_bad_request_that_names_the_argument_and_its_type(
-    value: object, declared: str, path: str, fault: str
+    value: object, declared: str, path: str, problem: str
 ) -> None:
     with pytest.raises(RejectedError) as caught:
         PLACE.arguments(encode(value))
 
     place = "" if path == "$" else f" - at `{path}`"
-    assert str(caught.value) == f"shop.place: {declared}: {fault}{place}"
+    assert str(caught.value) == f"shop.place: {declared}: {problem}{place}"
     assert caught.value.reason == "bad_request"
-    assert caught.value.facts == {"endpoint": "shop.place", "path": path, "problem": fault}
+    assert caught.value.facts == {"endpoint": "shop.place", "path": path, "problem": problem}
 
 
 def test_an_argument_that_looks_like_a_path_does_not_confuse_the_error() -> None:

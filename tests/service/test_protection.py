@@ -16,11 +16,11 @@ async def test_a_few_calls_with_too_little_time_do_not_reduce_the_limit() -> Non
         clock.time += 0.01
         return b""
 
-    answer = limiter.protect(work)
+    response = limiter.protect(work)
 
     async def call(timeout: float) -> None:
         call: Any = SimpleNamespace(endpoint="api.use", deadline=clock.time + timeout)
-        await answer(call)
+        await response(call)
 
     for number in range(400):
         await call(0.015 if number % 4 == 0 else 1.0)

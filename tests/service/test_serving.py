@@ -134,7 +134,7 @@ async def test_a_handler_is_not_called_with_wrong_arguments() -> None:
         await node.send(sent("shop.echo", 1))
 
     assert (caught.value.reason, caught.value.facts["path"]) == ("bad_request", "$[0]")
-    assert seen == node.notes == []
+    assert seen == node.diagnostics == []
 
 
 # Handler errors.
@@ -147,7 +147,7 @@ async def test_a_rejection_is_sent_unchanged() -> None:
         await node.send(sent("shop.fail", "conflict"))
 
     assert caught.value is ERRORS["conflict"]
-    assert node.notes == []
+    assert node.diagnostics == []
 
 
 @pytest.mark.parametrize("how", ["quorum", "remote"])
@@ -158,7 +158,7 @@ async def test_another_microos_error_is_logged_and_becomes_the_cause(how: str) -
         await node.send(sent("shop.fail", how))
 
     assert caught.value.__cause__ is ERRORS[how]
-    assert len(node.notes) == 1
+    assert len(node.diagnostics) == 1
 
 
 @pytest.mark.parametrize(
@@ -187,10 +187,14 @@ async def test_other_exceptions_become_remote_errors_with_a_logged_id(
     assert caught.value.reason == "handler"
     assert caught.value.facts == {"type": kind, "id": "000000000001"}
     assert caught.value.__cause__ is ERRORS[how]
-    (note,) = node.notes
-    assert isinstance(note, HandlerFailed)
-    assert (note.endpoint, note.id, note.error) == ("shop.fail", "000000000001", text)
-    assert "in fail" in note.traceback
+    (diagnostic,) = node.diagnostics
+    assert isinstance(diagnostic, HandlerFailed)
+    assert (diagnostic.endpoint, diagnostic.id, diagnostic.error) == (
+        "shop.fail",
+        "000000000001",
+        text,
+    )
+    assert "in fail" in diagnostic.traceback
 
 
 async def test_each_failure_has_its_own_id() -> None:
@@ -228,7 +232,7 @@ async def test_a_result_of_another_type_is_a_remote_error() -> None:
     with pytest.raises(RemoteError, match="declares its result as int, but returned something"):
         await node.call(lie)
 
-    assert len(node.notes) == 1
+    assert len(node.diagnostics) == 1
 
 
 @pytest.mark.parametrize("middleware", [(), (lambda call, proceed: proceed(call),)])
@@ -241,7 +245,7 @@ async def test_a_handler_can_be_cancelled_but_cannot_exit_the_process(
         scope.cancel()
         await node.send(sent("shop.sleep"))
     assert scope.cancelled_caught
-    assert node.notes == []
+    assert node.diagnostics == []
 
     with pytest.raises(RemoteError, match="SystemExit"):
         await node.send(sent("shop.fail", "exit"))
@@ -296,7 +300,7 @@ async def test_middleware_sees_the_call_and_may_change_it() -> None:
 
 
 async def test_middleware_may_return_raise_or_proceed_twice() -> None:
-    async def answer(call: HandlerCall, proceed: Proceed) -> Any:
+    async def short_circuit(call: HandlerCall, proceed: Proceed) -> Any:
         match call.arguments[0]:
             case "cached":
                 return "from cache"
@@ -307,7 +311,7 @@ async def test_middleware_may_return_raise_or_proceed_twice() -> None:
         await proceed(call)
         return await proceed(call)
 
-    node = Node(shop, middleware=(answer,))
+    node = Node(shop, middleware=(short_circuit,))
 
     assert await node.call(echo, "cached", 1) == "from cache"
     with pytest.raises(RejectedError, match="not today"):

@@ -64,8 +64,8 @@ async def right(node: microos.Node) -> None:
     assert_type(node.call(export, "2026-12"), Stream[bytes])
     async for line in node.call(export, "2026-12"):
         assert_type(line, bytes)
-    async with node.call(convert, parts()) as texts:
-        assert_type(await anext(texts), str)
+    async with node.call(convert, parts()) as strings:
+        assert_type(await anext(strings), str)
     assert_type(await node.call(load, "a", parts()), int)
     assert_type(await node.call(microos.remote("shop.left", returns=int), "a", 1), int)
     assert_type(node.call(microos.remote("shop.export", yields=bytes), "a"), Stream[bytes])

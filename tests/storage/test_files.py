@@ -135,7 +135,7 @@ async def test_quarantine_ends_only_with_a_new_identity() -> None:
         await save_identity(memory_disk.attach(), IDENTITY)
         memory_disk.kill()
         memory_disk.before = PowerLossAfter(operation_index)
-        begun = True
+        started = True
         try:
             disk = memory_disk.attach()
             await quarantine(disk)
@@ -146,8 +146,8 @@ async def test_quarantine_ends_only_with_a_new_identity() -> None:
         memory_disk.crash(random.Random(operation_index))
 
         disk = memory_disk.attach()
-        begun = await is_quarantined(disk)
+        started = await is_quarantined(disk)
         untouched = LOGS.keys() <= set(await disk.names())
         # While the old identity exists, renamed logs imply that the marker exists.
-        assert begun or untouched or await load_identity(disk) == new
-        assert await quarantine(disk) == 1 or not begun
+        assert started or untouched or await load_identity(disk) == new
+        assert await quarantine(disk) == 1 or not started

@@ -230,13 +230,13 @@ async def test_rejected_batches_can_be_retried() -> None:
     wal, _ = await opened(memory_disk.attach())
     state = await fill_disk(memory_disk, wal)
     await wal.write([persist(term=7, vote=OTHER)])
-    refused = persist(entry(1, state.last + 1, bytes(99)), term=1)
+    rejected = persist(entry(1, state.last + 1, bytes(99)), term=1)
 
     for _ in range(3):
         with pytest.raises(StorageError, match="full"):
-            await wal.write([refused, persist(term=7, vote=OTHER)])
+            await wal.write([rejected, persist(term=7, vote=OTHER)])
     memory_disk.full = False
-    await wal.write([refused])
+    await wal.write([rejected])
     await wal.write([persist(term=7)])
 
     found = await restarted(memory_disk)

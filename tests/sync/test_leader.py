@@ -82,7 +82,7 @@ class Ledger:
     def __init__(self) -> None:
         self.cluster: Cluster
         self.writes: list[Write] = []
-        self.refused: list[Write] = []
+        self.rejected: list[Write] = []
         self.runs: Counter[int] = Counter()
         """The task's runs, by fencing token."""
         self.fails_on = -1
@@ -102,7 +102,7 @@ class Ledger:
             while machine != self.fails_on:
                 write = Write(self.cluster.now, machine, lease.token)
                 is_newest = not self.writes or write.token >= self.writes[-1].token
-                (self.writes if is_newest else self.refused).append(write)
+                (self.writes if is_newest else self.rejected).append(write)
                 await clock.sleep_until(clock.now() + 0.05)
             raise ConnectionError("no connection")
 
@@ -156,7 +156,7 @@ def test_a_leader_task_runs_on_one_node_at_a_time_despite_any_failure(seed: int)
             assert found is not None
             assert (found.node, found.token) == (cluster[last.machine].name, last.token)
         # Only a suspended process may write after another node has begun to lead.
-        assert {write.token for write in ledger.refused} <= paused
+        assert {write.token for write in ledger.rejected} <= paused
         assert len({(write.token, write.machine) for write in ledger.writes}) == len(ledger.runs)
 
     cluster = run_cluster(scenario, 3, seed=seed, settings=SETTINGS, services=ledger, first=0)

@@ -112,8 +112,12 @@ class Shop:
         await self.cluster.wait_until(lambda: (what, machine) in self.runs, 60.0, what)
         return self.runs[what, machine]
 
-    def notes(self, kind: type) -> list[Any]:
-        return [note.what for note in self.cluster.notes if isinstance(note.what, kind)]
+    def diagnostics(self, kind: type) -> list[Any]:
+        return [
+            diagnostic.what
+            for diagnostic in self.cluster.diagnostics
+            if isinstance(diagnostic.what, kind)
+        ]
 
 
 def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
@@ -137,7 +141,7 @@ def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
             assert ended is not None and ended <= began < ended + PROMPTLY
         assert ("slow event", NEW) not in shop.runs
         await cluster.wait_until(lambda: not cluster.machines[OLD].running, 1.0)
-        assert not shop.notes(GracePeriodExceeded)
+        assert not shop.diagnostics(GracePeriodExceeded)
 
     shop.cluster.run(scenario)
 
@@ -155,8 +159,8 @@ def test_leases_expire_if_their_code_outlasts_the_grace_period() -> None:
             began = (await shop.wait_for(what, NEW)).began - shop.origin
             assert GRACE + TTL / 2 < began < GRACE + TTL + PROMPTLY
         assert shop.runs["slow event", NEW].attempt == 1
-        (note,) = shop.notes(GracePeriodExceeded)
-        assert set(note.leases) == {"leadership 'shop.lead'", "partitions of group 'shop'"}
+        (diagnostic,) = shop.diagnostics(GracePeriodExceeded)
+        assert set(diagnostic.leases) == {"leadership 'shop.lead'", "partitions of group 'shop'"}
 
     shop.cluster.run(scenario)
 
@@ -221,7 +225,7 @@ def test_a_hung_event_loop_loses_its_leases_when_they_expire() -> None:
             await shop.publish(key, key)
         assert TTL / 2 < (await shop.wait_for("leader", NEW)).began - shop.origin < TTL + PROMPTLY
         assert [(await shop.wait_for(key, NEW)).attempt for key in KEYS] == [1] * len(KEYS)
-        assert shop.notes(EventLoopHung)
+        assert shop.diagnostics(EventLoopHung)
 
         # It competes for no lease while it is hung, and for all of them afterwards.
         await cluster.stop(NEW)

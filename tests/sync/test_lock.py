@@ -187,14 +187,14 @@ def test_a_waiter_whose_node_no_longer_follows_the_log_leaves_the_queue() -> Non
         await cluster.ready()
         waiting = (cluster.leader() + 1) % 3
         owner, third = (cluster[(waiting + step) % 3] for step in (1, 2))
-        refused: list[NoQuorumError] = []
+        rejected: list[NoQuorumError] = []
 
         async def wait_for_ever() -> None:
             try:
                 async with cluster[waiting].sync.lock("ledger", ttl=2.0, wait=float("inf")):
                     raise AssertionError("the node cannot have seen its grant")
             except NoQuorumError as error:
-                refused.append(error)
+                rejected.append(error)
 
         async with owner.sync.lock("ledger"):
             cluster.start_soon(wait_for_ever)
@@ -206,7 +206,7 @@ def test_a_waiter_whose_node_no_longer_follows_the_log_leaves_the_queue() -> Non
             await fill_disk(cluster, waiting)
         async with third.sync.lock("ledger", wait=10.0):
             pass
-        assert "full" in str(refused[0])
+        assert "full" in str(rejected[0])
 
     run_cluster(scenario, 3, seed=4)
 

@@ -191,7 +191,7 @@ def test_invalid_and_excessive_requests_are_rejected(monkeypatch: pytest.MonkeyP
 
     log.acquire(A)
     log.acquire(B)
-    answers = [
+    responses = [
         undecodable,
         log.do(A, AcquireLock("", long, 1, True)),
         log.do(A, AcquireLock("", "", 1, True)),
@@ -199,8 +199,8 @@ def test_invalid_and_excessive_requests_are_rejected(monkeypatch: pytest.MonkeyP
         log.acquire(C),
     ]
 
-    refusals = [answer for answer in answers if isinstance(answer, CommandRejected)]
-    assert [refusal.reason for refusal in refusals] == [
+    rejections = [response for response in responses if isinstance(response, CommandRejected)]
+    assert [rejection.reason for rejection in rejections] == [
         "bad_request",
         "size",
         "bad_request",
@@ -212,9 +212,9 @@ def test_invalid_and_excessive_requests_are_rejected(monkeypatch: pytest.MonkeyP
 def test_a_semaphore_has_as_many_owners_as_its_limit() -> None:
     log = Log()
 
-    answers = [log.acquire(session, limit=2) for session in (A, B, C)]
+    responses = [log.acquire(session, limit=2) for session in (A, B, C)]
 
-    assert [type(answer) for answer in answers] == [LockAcquired, LockAcquired, LockQueued]
+    assert [type(response) for response in responses] == [LockAcquired, LockAcquired, LockQueued]
     log.do(A, ReleaseLock("", "x", 1, log.token(A)))
     assert log.token(B) < log.token(C)
 
@@ -247,10 +247,10 @@ class Model:
         if not wait and (me, limit) in waiters:
             waiters.remove((me, limit))
 
-    def remove(self, gone: Sequence[Owner], names: str = "xy") -> None:
+    def remove(self, removed: Sequence[Owner], names: str = "xy") -> None:
         for name in names:
             for places in (self.owners[name], self.waiters[name]):
-                places[:] = [place for place in places if place[0] not in gone]
+                places[:] = [place for place in places if place[0] not in removed]
         self._settle()
 
     def _settle(self) -> None:
@@ -306,10 +306,10 @@ def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:
     log, model, random = Log(), Model(), Random(seed)
     for _ in range(1000):
         if random.random() < 0.02:  # Continue on a machine that was restored from a snapshot.
-            frozen = log.machine.snapshot()
+            snapshot = log.machine.snapshot()
             log.machine = LockMachine()
-            log.machine.restore(frozen)
-            assert log.machine.snapshot() == frozen
+            log.machine.restore(snapshot)
+            assert log.machine.snapshot() == snapshot
         sessions = random.sample([A, B, C, D], 2)
         if random.random() < 0.05:
             log.end(*sessions)

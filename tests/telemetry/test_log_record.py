@@ -19,8 +19,10 @@ def test_attributes_of_a_diagnostic_event_are_written_as_fields() -> None:
 
 
 def test_long_lists_are_truncated_and_owners_are_written_as_nodes() -> None:
-    note = ReplicasLost(Revision(7), tuple(range(1024)), (ReplicaOwner(NodeId("a"), BootId(1)),))
+    diagnostic = ReplicasLost(
+        Revision(7), tuple(range(1024)), (ReplicaOwner(NodeId("a"), BootId(1)),)
+    )
 
-    line = str(record_of("ring", note))
+    line = str(record_of("ring", diagnostic))
 
     assert "slots=0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,+1008 owners=a " in line

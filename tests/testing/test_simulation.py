@@ -81,9 +81,9 @@ def test_trace_hash_depends_on_time_and_content() -> None:
 
 
 def test_exponential_table_matches_the_logarithm() -> None:
-    wanted = [-log((i + 0.5) / 4096) for i in range(4096)]
+    expected = [-log((i + 0.5) / 4096) for i in range(4096)]
 
-    assert [v / 2**24 for v in EXPONENTIAL] == pytest.approx(wanted, abs=1e-6)
+    assert [v / 2**24 for v in EXPONENTIAL] == pytest.approx(expected, abs=1e-6)
 
 
 @given(BITS, st.integers(1, 10**6), st.integers(1, 10**9))

@@ -43,7 +43,7 @@ class Server:
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, bytes]] = []
-        self.refused = 0
+        self.rejected = 0
         outer = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -51,11 +51,11 @@ class Server:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 if self.headers["Content-Encoding"] == "gzip":
                     body = gzip.decompress(body)
-                if outer.refused:
+                if outer.rejected:
                     outer.requests.append((self.path, self.headers["Content-Type"], body))
                     self.send_response(202)
                 else:
-                    outer.refused = 1
+                    outer.rejected = 1
                     self.send_response(400)
                 self.end_headers()
 
@@ -136,7 +136,10 @@ def of_zipkin(body: bytes) -> list[Span]:
             parent=span.parentId or "",
             error=span.tags.pop("error", ""),
             fields=span.tags,
-            events=[SpanEvent(note.timestamp / 1e6, note.value) for note in span.annotations],
+            events=[
+                SpanEvent(diagnostic.timestamp / 1e6, diagnostic.value)
+                for diagnostic in span.annotations
+            ],
         )
         for span in msgspec.json.decode(body, type=list[ZipkinSpan])
     ]
@@ -189,8 +192,10 @@ def test_every_exporter_retries_a_rejected_trace_and_loses_nothing(
     server: Server,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    notes: list[object] = []
-    (exporter,) = exporters_of(settings_for(server.address), lambda _, note: notes.append(note))
+    diagnostics: list[object] = []
+    (exporter,) = exporters_of(
+        settings_for(server.address), lambda _, diagnostic: diagnostics.append(diagnostic)
+    )
     monkeypatch.setattr(exporter._stopping, "wait", lambda pause: False)
     exporter.put(SPANS[:2])
     exporter.put(SPANS[2:])
@@ -202,7 +207,7 @@ def test_every_exporter_retries_a_rejected_trace_and_loses_nothing(
         for span in SPANS
     ]
     assert [read(body) for _, _, body in server.requests] == [expected[:2], expected[2:]]
-    assert [type(note) for note in notes] == [ExportFailed]
+    assert [type(diagnostic) for diagnostic in diagnostics] == [ExportFailed]
 
 
 def failed_order(**urls: str) -> None:
@@ -233,13 +238,13 @@ def test_zipkin_receives_a_failed_trace_once(server: Server) -> None:
     assert [span.parentId for span in spans] == [None, *(span.id for span in spans[:-1])]
     assert len({span.traceId for span in spans}) == 1
     assert spans[0].tags["number"] == "7"
-    assert [note.value for note in spans[0].annotations] == ["begun"]
+    assert [diagnostic.value for diagnostic in spans[0].annotations] == ["begun"]
     assert "there is no lamp" in spans[3].tags["error"]
 
 
 @pytest.mark.proc
 def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> None:
-    server.refused = 1
+    server.rejected = 1
     failed_order(otlp=f"{server.address}/v1/traces")
 
     eventually(lambda: server.requests, "the trace is sent")
@@ -293,17 +298,17 @@ def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_missing_server_delays_nothing_and_is_reported() -> None:
-    notes: list[tuple[str, object]] = []
+    diagnostics: list[tuple[str, object]] = []
     settings = TraceSettings(zipkin="http://127.0.0.1:9/api/v2/spans")
-    (exporter,) = exporters_of(settings, lambda *note: notes.append(note))
+    (exporter,) = exporters_of(settings, lambda *diagnostic: diagnostics.append(diagnostic))
     for _ in range(5000):
         exporter.put([Span("t", "a", "span", "work", "n", "", 0.0, 1.0)])
 
     exporter.stop()
     exporter._thread.join()
 
-    ((source, note),) = notes
-    assert (source, type(note)) == ("traces", ExportFailed)
+    ((source, diagnostic),) = diagnostics
+    assert (source, type(diagnostic)) == ("traces", ExportFailed)
 
 
 def test_a_trace_that_the_server_rejects_does_not_stop_the_others(
@@ -316,7 +321,7 @@ def test_a_trace_that_the_server_rejects_does_not_stop_the_others(
         if sent[-1] == "bad":
             raise ValueError("the server refuses it")
 
-    exporter = start_exporter("http://127.0.0.1", send, lambda *note: None)
+    exporter = start_exporter("http://127.0.0.1", send, lambda *diagnostic: None)
     monkeypatch.setattr(exporter._stopping, "wait", lambda pause: False)
     for trace in ("a", "bad", "b"):
         exporter.put([Span(trace, "a", "span", "work", "n", "", 0.0, 1.0)])

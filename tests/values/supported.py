@@ -136,8 +136,8 @@ class Transfer:
 
 
 # "(secret)" stands for a masked secret in config, and databases cannot index a zero character.
-texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=5)
-keys = texts | st.sampled_from(["$microos.set", "$microos.unset", "z", "a"])
+strings = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=5)
+keys = strings | st.sampled_from(["$microos.set", "$microos.unset", "z", "a"])
 integers = st.integers(-(1 << 63), (1 << 63) - 1)
 floats = st.floats()
 decimals = st.decimals(allow_nan=False, allow_infinity=False)
@@ -147,11 +147,11 @@ aware = st.datetimes(datetime(2, 1, 1), datetime(9998, 1, 1), timezones=offsets)
 datetimes = aware | st.datetimes()
 times = st.times(timezones=st.none() | offsets)
 scalars = st.one_of(
-    *(st.none(), st.booleans(), integers, floats, texts, st.binary(max_size=5), st.decimals()),
+    *(st.none(), st.booleans(), integers, floats, strings, st.binary(max_size=5), st.decimals()),
     *(datetimes, st.dates(), times, st.timedeltas(), st.uuids()),
 ).filter(lambda value: not (isinstance(value, Decimal) and value.is_snan()))
 untyped = st.recursive(
-    scalars | st.sets(integers) | st.frozensets(texts),
+    scalars | st.sets(integers) | st.frozensets(strings),
     lambda inner: (
         st.lists(inner, max_size=3)
         | st.tuples(inner, inner)
@@ -160,7 +160,7 @@ untyped = st.recursive(
     max_leaves=6,
 )
 patches = st.fixed_dictionaries(
-    {}, optional={"name": texts, "city": st.none() | st.just("Oslo"), "ratio": floats}
+    {}, optional={"name": strings, "city": st.none() | st.just("Oslo"), "ratio": floats}
 ).map(Patch.model_validate)
 payments = st.just(Cash()) | st.just(Card()) | st.builds(Card, patch=patches)
 
@@ -201,8 +201,8 @@ SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
         st.recursive(st.none() | floats, lambda v: st.lists(v) | st.dictionaries(keys, v)),
     ),
     "any": (Any, untyped),
-    "constrained": (Annotated[str, Field(max_length=5)], texts),
-    "secret": (SecretStr, texts.map(SecretStr)),
+    "constrained": (Annotated[str, Field(max_length=5)], strings),
+    "secret": (SecretStr, strings.map(SecretStr)),
     "unset_fields": (Patch, patches),
     "strict": (
         Strict,
@@ -215,11 +215,13 @@ SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
     ),
     "aliases": (
         Aliased,
-        st.builds(Aliased, cost=decimals, address=st.fixed_dictionaries({"city": texts})),
+        st.builds(Aliased, cost=decimals, address=st.fixed_dictionaries({"city": strings})),
     ),
     "pydantic_types": (
         Login,
-        st.builds(Login, password=texts, home=st.just("/a"), host=st.ip_addresses(v=4), seen=aware),
+        st.builds(
+            Login, password=strings, home=st.just("/a"), host=st.ip_addresses(v=4), seen=aware
+        ),
     ),
     "discriminated_union": (Annotated[Card | Cash, Field(discriminator="kind")], payments),
     "smart_union": (list[Card | Cash], st.lists(payments)),
@@ -236,7 +238,7 @@ SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
         Page[Patch],
         st.builds(Page[Patch], items=st.lists(patches), next=st.just(Page[Patch](items=[]))),
     ),
-    "set_of_models": (set[Tag], st.sets(st.builds(Tag, name=texts))),
+    "set_of_models": (set[Tag], st.sets(st.builds(Tag, name=strings))),
     "root_model": (Patches, st.dictionaries(integers, patches).map(Patches)),
     "model_in_struct": (Envelope, st.builds(Envelope, patches)),
     "pydantic_dataclass": (Transfer, st.builds(Transfer, st.integers(0, 9), times)),

@@ -38,11 +38,11 @@ class Log:
     def do(self, command: RegistryCommand) -> str:
         self.time += 1_000_000
         stamp = CommandStamp(1, Index(self.time), Term(1), self.time)
-        answer = MemberRegistry.decode_result(
+        response = MemberRegistry.decode_result(
             self.registry.apply(SessionId(1), encode(command), stamp).result
         )
         self.registry.check()
-        return answer.reason if isinstance(answer, CommandRejected) else ""
+        return response.reason if isinstance(response, CommandRejected) else ""
 
     def offer(self, secret: bytes, uses: int = 1) -> None:
         assert (

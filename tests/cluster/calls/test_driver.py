@@ -208,10 +208,10 @@ async def test_a_leaving_node_responds_to_calls_that_have_just_arrived(
             nursery.start_soon(side.calls.run)
             side.calls.link_up(side.other.node, BootId(1))
         await trio.sleep(LATENCY)
-        answer = a.calls.attempt(b.node, "task", b"", inf)
+        response = a.calls.attempt(b.node, "task", b"", inf)
         await b.calls.drain(b.clock.now())
         with trio.fail_after(TICK), pytest.raises(UnavailableError, match="the node is leaving"):
-            await answer
+            await response
         nursery.cancel_scope.cancel()
 
 

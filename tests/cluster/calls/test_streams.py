@@ -41,12 +41,12 @@ class Wire:
                 else:
                     done(ResponseFrame(1, None, 0, body))
 
-        def answer(body: bytes) -> None:
+        def respond(body: bytes) -> None:
             self._nursery.start_soon(travel, body)
 
-        found = self._sender.pull(position, answer)
+        found = self._sender.pull(position, respond)
         if found is not None:
-            answer(found)
+            respond(found)
         return scope.cancel
 
 

@@ -122,9 +122,9 @@ async def test_a_voter_that_left_is_replaced_immediately_and_a_dead_one_after_de
     early = list(group.changes)
     await run_for(careful, 2 * E)
 
-    wanted = ConfigurationChange(add_voters=(D,), remove=(C,))
-    assert early[:1] == ([wanted] if state == "left" else [])
-    assert wanted in group.changes
+    expected = ConfigurationChange(add_voters=(D,), remove=(C,))
+    assert early[:1] == ([expected] if state == "left" else [])
+    assert expected in group.changes
 
 
 async def test_no_change_is_proposed_without_a_responsive_majority(

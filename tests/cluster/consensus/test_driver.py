@@ -51,23 +51,23 @@ def test_pending_reads_fail_when_the_members_disk_fails() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         cluster.partition([0], [1, 2])
-        refusals: list[str] = []
+        rejections: list[str] = []
 
         async def read() -> None:
-            with pytest.raises(NoQuorumError) as refused:
+            with pytest.raises(NoQuorumError) as rejected:
                 await cluster[0].config.read_latest("orders", timeout=60.0)
-            refusals.append(str(refused.value))
+            rejections.append(str(rejected.value))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read)
             await cluster.sleep(1.0)
-            assert refusals == []
+            assert rejections == []
             group = cluster[0]._kernel.log.group
             assert isinstance(group, MemberGroup)
             group.consensus._end(OSError("disk"))
             with trio.fail_after(0.1):
                 await read()
-        assert len(refusals) == 2
+        assert len(rejections) == 2
 
     run_cluster(scenario, 3, seed=1)
 

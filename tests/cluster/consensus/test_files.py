@@ -29,12 +29,12 @@ async def test_each_failed_attempt_to_create_a_log_closes_its_files(
         create(file, *args)
         files[file] = None
 
-    async def refuse_snapshots(operation: str, name: str) -> None:
+    async def reject_snapshots(operation: str, name: str) -> None:
         if operation == "write" and name.startswith("snap-"):
             raise OSError(errno.ENOSPC, "no space left")
 
     disk = MemoryDisk()
-    disk.before = refuse_snapshots
+    disk.before = reject_snapshots
     monkeypatch.setattr(MemoryFile, "__init__", remember)
     runtime = SimpleNamespace(disk=disk.attach(), entropy=Random(1).randbytes)
     own = await NodeFiles.load(cast("Runtime", runtime), "local")

@@ -72,22 +72,22 @@ def test_answered_is_the_last_of_the_contiguous_finished_sequence_numbers(
 ) -> None:
     session = NodeSession(SessionId(1), 10.0, 9.0, lambda: 0.0)
     finished: set[int] = set()
-    begun = 0
+    started = 0
     for step in steps:
-        unfinished = sorted(set(range(1, begun + 1)) - finished)
+        unfinished = sorted(set(range(1, started + 1)) - finished)
         if unfinished and step is not None:
             sequence = unfinished[step % len(unfinished)]
             session.finish(sequence)
             finished.add(sequence)
         else:
-            begun += 1
-            assert session.begin() == begun
+            started += 1
+            assert session.begin() == started
 
         prefix = 0
         while prefix + 1 in finished:
             prefix += 1
         assert session.acknowledged == prefix
-        assert session.in_flight == begun - len(finished)
+        assert session.in_flight == started - len(finished)
 
 
 async def test_a_session_is_unused_after_a_ttl_without_locks(

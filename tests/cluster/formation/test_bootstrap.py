@@ -52,7 +52,7 @@ class Acceptors:
             entropy=lambda size: bytes(size),
             network=MemoryNetwork(PlainRules()).host(str(number)),
             disk=self.disks[number],
-            observe=lambda source, note: None,
+            observe=lambda source, diagnostic: None,
         )
 
         def seen() -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
@@ -79,7 +79,7 @@ class Acceptors:
             ),
             seen=seen,
             send=send,
-            on_diagnostic=lambda note: None,
+            on_diagnostic=lambda diagnostic: None,
         )
 
     async def run(self) -> list[InitialCluster]:
@@ -118,14 +118,14 @@ async def test_an_acceptor_responds_only_after_its_promise_is_on_disk(
     hangs: bool, autojump_clock: trio.testing.MockClock
 ) -> None:
     acceptors = Acceptors()
-    answers: list[bytes] = []
+    responses: list[bytes] = []
 
     async def before(operation: str, name: str) -> None:
         if hangs and operation == "syncdir":
             await trio.sleep_forever()
 
     def send(node_id: NodeId, channel: Channel, body: bytes) -> bool:
-        answers.append(body)
+        responses.append(body)
         return True
 
     acceptors.disks[1]._memory_disk.before = before
@@ -135,7 +135,7 @@ async def test_an_acceptor_responds_only_after_its_promise_is_on_disk(
     with trio.move_on_after(0.5):
         await bootstrapper.run()
 
-    assert len(answers) == (0 if hangs else 1)
+    assert len(responses) == (0 if hangs else 1)
 
 
 async def test_the_inbox_is_bounded_and_malformed_messages_are_rejected() -> None:

@@ -43,7 +43,7 @@ async def recover(cluster: Cluster, number: int) -> RecoveryReport:
     found: list[RecoveryReport] = []
 
     async def run(process: SimulatedProcess) -> None:
-        runtime = machine.runtime(process, lambda source, note: None)
+        runtime = machine.runtime(process, lambda source, diagnostic: None)
         found.append(await recover_in_runtime(runtime, Path("data"), confirmed=True))
         await runtime.disk.close()
 
@@ -55,7 +55,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
     """Recover the first machine's files directly, without a node."""
     machine = cluster.machines[0]
     process = machine.begin(cluster.hub)
-    runtime = machine.runtime(process, lambda source, note: None)
+    runtime = machine.runtime(process, lambda source, diagnostic: None)
     machines = (
         *(LockMachine(), ConfigMachine(), EventMachine()),
         *(GroupMachine(), OwnershipMachine(), AuthMachine()),

@@ -36,22 +36,22 @@ class Node:
         self.counter += 1
         return Datagram(self.boot, self.counter, payload, is_contact)
 
-    def hear(self, packet: Datagram) -> PacketVerdict:
+    def receive(self, packet: Datagram) -> PacketVerdict:
         verdict = self.contacts.receive(packet, HERE)
         self.contacts.check()
         self.accepted += [(taken.sender, taken.counter) for taken, _ in verdict.accepted]
         return verdict
 
-    def answer(self, packet: Datagram) -> Datagram:
+    def respond(self, packet: Datagram) -> Datagram:
         """Receive a packet and return the contact sent in response."""
-        return self.say(self.hear(packet).contact, is_contact=True)
+        return self.say(self.receive(packet).contact, is_contact=True)
 
 
 def introduce(a: Node, b: Node) -> None:
     """Complete the challenge-response handshake in both directions."""
     packet: Datagram | None = a.say()
     for receiver in (b, a, b, a):
-        contact = receiver.hear(packet).contact if packet is not None else b""
+        contact = receiver.receive(packet).contact if packet is not None else b""
         packet = receiver.say(contact, is_contact=True) if contact else None
     assert packet is None
 
@@ -59,14 +59,14 @@ def introduce(a: Node, b: Node) -> None:
 def test_packets_of_a_new_sender_are_accepted_after_its_response() -> None:
     a, b = Node(1), Node(2)
 
-    question = b.answer(a.say())
+    question = b.respond(a.say())
     assert b.accepted == []
-    answer = a.answer(question)
-    last = b.answer(answer)
+    response = a.respond(question)
+    last = b.respond(response)
     assert b.accepted == [(1, 1)]
 
-    assert a.hear(last) == PacketVerdict()
-    a.hear(b.say())
+    assert a.receive(last) == PacketVerdict()
+    a.receive(b.say())
     assert a.accepted == [(2, b.counter)]
 
 
@@ -75,12 +75,12 @@ def test_waiting_packets_are_accepted_once_and_in_order() -> None:
     packets = [a.say() for _ in range(BUFFERED_MAX + 2)]
 
     for packet in (packets[1], packets[0], packets[1], packets[2]):
-        question = b.answer(packet)
-    b.hear(a.answer(question))
+        question = b.respond(packet)
+    b.receive(a.respond(question))
 
     assert b.accepted == [(1, 1), (1, 2), (1, 3)]
-    assert b.hear(packets[2]).is_replay
-    assert b.hear(packets[3]).accepted, "a packet in flight was dropped"
+    assert b.receive(packets[2]).is_replay
+    assert b.receive(packets[3]).accepted, "a packet in flight was dropped"
 
 
 def test_few_packets_are_buffered_for_an_unresponsive_sender() -> None:
@@ -89,7 +89,7 @@ def test_few_packets_are_buffered_for_an_unresponsive_sender() -> None:
     for boot in range(10, 10 + 2 * CHALLENGES_MAX):
         a = Node(boot)
         for _ in range(2 * BUFFERED_MAX):
-            assert b.hear(a.say()).contact
+            assert b.receive(a.say()).contact
 
     assert b.accepted == []
 
@@ -99,18 +99,18 @@ def test_a_packet_of_a_known_sender_is_accepted_once() -> None:
     introduce(a, b)
     packet = a.say()
 
-    assert b.hear(packet).accepted
-    assert b.hear(packet).is_replay
+    assert b.receive(packet).accepted
+    assert b.receive(packet).is_replay
 
 
 def test_a_recorded_response_is_useless_after_a_restart() -> None:
     a, b = Node(1), Node(2)
     first = a.say()
-    answer = a.answer(b.answer(first))
+    response = a.respond(b.respond(first))
     again = Node(2, seed=2)
 
-    again.hear(first)
-    again.hear(answer)
+    again.receive(first)
+    again.receive(response)
 
     assert again.accepted == []
 
@@ -121,17 +121,17 @@ def test_old_packets_of_a_live_sender_are_not_accepted_with_its_response() -> No
     for _ in range(REORDER_WINDOW):
         a.say()
 
-    b.hear(a.answer(b.answer(recorded)))
+    b.receive(a.respond(b.respond(recorded)))
 
     assert b.accepted == []
-    assert b.hear(recorded).is_replay
+    assert b.receive(recorded).is_replay
 
 
 @pytest.mark.parametrize("payload", [b"", b"x" * 23, b"\0" * 24, b"\xff" * 25])
 def test_a_malformed_contact_is_ignored(payload: bytes) -> None:
     a, b = Node(1), Node(2)
 
-    assert b.hear(a.say(payload, is_contact=True)) == PacketVerdict()
+    assert b.receive(a.say(payload, is_contact=True)) == PacketVerdict()
 
 
 @given(st.lists(st.tuples(st.sampled_from(["say", "replay", "restart"]), st.integers(0, 500))))
@@ -145,7 +145,7 @@ def test_no_packet_is_accepted_twice_or_from_an_earlier_process(
 
     def deliver(packet: Datagram, at: int) -> None:
         wires.append(packet)
-        contact = nodes[at].hear(packet).contact
+        contact = nodes[at].receive(packet).contact
         if contact:
             deliver(nodes[at].say(contact, is_contact=True), 1 - at)
 
@@ -157,26 +157,26 @@ def test_no_packet_is_accepted_twice_or_from_an_earlier_process(
                 deliver(nodes[at].say(), 1 - at)
                 assert nodes[1 - at].accepted, "a packet between live nodes was dropped"
             case "replay" if wires:
-                nodes[at].hear(wires[number % len(wires)])
+                nodes[at].receive(wires[number % len(wires)])
             case "restart":
                 seed = next(seeds)
                 nodes[at] = Node(10 * seed + at, seed)
                 before[at] = 0
 
-        for node, other, heard in zip(nodes, nodes[::-1], before, strict=True):
+        for node, other, seen in zip(nodes, nodes[::-1], before, strict=True):
             assert len(set(node.accepted)) == len(node.accepted)
-            assert all(sender == other.boot for sender, _ in node.accepted[heard:])
+            assert all(sender == other.boot for sender, _ in node.accepted[seen:])
 
 
 def test_a_challenge_for_another_node_is_ignored() -> None:
     a, b, c = Node(1), Node(2), Node(3)
-    question = b.answer(a.say())
+    question = b.respond(a.say())
 
-    assert c.hear(question) == PacketVerdict()
-    assert a.hear(question).contact
+    assert c.receive(question) == PacketVerdict()
+    assert a.receive(question).contact
 
 
 def test_a_nodes_own_packets_are_replays() -> None:
     a = Node(1)
 
-    assert a.hear(a.say()).is_replay
+    assert a.receive(a.say()).is_replay

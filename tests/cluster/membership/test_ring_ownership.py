@@ -91,17 +91,17 @@ def test_each_change_publishes_one_new_snapshot() -> None:
 def test_every_member_rejects_a_malformed_command_in_the_same_way(command: bytes) -> None:
     log = Log(OwnershipMachine(), OwnershipMachine())
 
-    refused = OwnershipMachine.decode_result(log.apply(command))
+    rejected = OwnershipMachine.decode_result(log.apply(command))
 
-    assert isinstance(refused, CommandRejected) and refused.reason == "bad_request"
+    assert isinstance(rejected, CommandRejected) and rejected.reason == "bad_request"
     assert log.machines[0].snapshot() == b""
 
 
 def test_a_rejected_command_returns_a_result() -> None:
-    refused = Log(OwnershipMachine()).do(proposal(9, "abc"))
+    rejected = Log(OwnershipMachine()).do(proposal(9, "abc"))
 
-    assert isinstance(refused, CommandRejected)
-    assert (refused.error, refused.reason) == ("ConflictError", "version")
+    assert isinstance(rejected, CommandRejected)
+    assert (rejected.error, rejected.reason) == ("ConflictError", "version")
 
 
 def test_a_restored_state_behaves_like_the_original() -> None:
@@ -148,12 +148,12 @@ def test_restoring_malformed_bytes_is_rejected_and_changes_nothing(data: bytes) 
 def test_different_states_have_different_snapshots() -> None:
     machine = OwnershipMachine()
     log = Log(machine)
-    frozen = [machine.snapshot()]
+    snapshot = [machine.snapshot()]
     for command in (proposal(1, "abc"), PauseRing("x"), ResumeRing(), proposal(2, "abd")):
         log.do(command)
-        frozen.append(machine.snapshot())
+        snapshot.append(machine.snapshot())
 
-    assert len({*frozen}) == len(frozen)
+    assert len({*snapshot}) == len(snapshot)
 
 
 def test_the_ring_ignores_ended_sessions() -> None:
@@ -180,7 +180,7 @@ class Group:
         self.failures: list[MicroosError] = []
         self.submitted: list[bytes] = []
         self.looks = 0
-        self.notes: list[PlannerDiagnostic] = []
+        self.diagnostics: list[PlannerDiagnostic] = []
         self.proposer = OwnershipProposer(
             clock=SystemClock(),
             settings=RingSettings(),
@@ -188,7 +188,7 @@ class Group:
             seen=self.seen,
             leads=lambda: self.leading,
             submit=self.submit,
-            observe=self.notes.append,
+            observe=self.diagnostics.append,
         )
 
     def see(self, names: str, state: str = "alive") -> None:
@@ -313,7 +313,7 @@ async def test_a_withheld_removal_is_reported(autojump_clock: trio.testing.MockC
 
         await trio.sleep(60.0)
 
-        assert group.notes == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
+        assert group.diagnostics == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
         assert group.machine.ring.paused == "removals"
 
 

@@ -60,8 +60,8 @@ async def stop_together(cluster: Cluster, numbers: Iterable[int], stagger: float
             await cluster.sleep(stagger)
 
 
-def notes(cluster: Cluster, kind: type) -> list[Any]:
-    return [note.what for note in cluster.notes if isinstance(note.what, kind)]
+def diagnostics(cluster: Cluster, kind: type) -> list[Any]:
+    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
 
 
 @pytest.mark.parametrize("end", ["killed", "stopped", "silent", "mostly silent"])
@@ -145,7 +145,7 @@ def test_idle_processes_that_stop_together_exit_within_two_seconds(
         services=lambda number: [shop],
         platform_events=True,
     )
-    assert not notes(cluster, HandoverIncomplete) + notes(cluster, MajorityStopped)
+    assert not diagnostics(cluster, HandoverIncomplete) + diagnostics(cluster, MajorityStopped)
 
 
 @pytest.mark.parametrize("kinds", ["ddd", "mmm"])
@@ -161,10 +161,10 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
             await stop_together(cluster, [1, 2])
         else:
             await cluster.stop(2)
-            assert not notes(cluster, MajorityStopped)
+            assert not diagnostics(cluster, MajorityStopped)
             await cluster.stop(1)
 
-        warnings = notes(cluster, MajorityStopped)
+        warnings = diagnostics(cluster, MajorityStopped)
         if kinds == "mmm":
             await cluster[0].config.set("limit", 1)
             assert not warnings
@@ -173,7 +173,7 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
             await cluster.sleep(2.0)
             with pytest.raises(MicroosError, match="microos leave"):
                 await cluster[0].config.set("limit", 1)
-        assert not notes(cluster, HandoverIncomplete)
+        assert not diagnostics(cluster, HandoverIncomplete)
 
     run_cluster(scenario, 3, seed=seed, first=0, settings=LAN.replace(ring={"participate": ring}))
 
@@ -193,7 +193,7 @@ def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
         await stop_together(cluster, range(len(old)))
 
         assert await cluster[len(old)].config.set("limit", 2) == 2
-        assert not notes(cluster, HandoverIncomplete) + notes(cluster, MajorityStopped)
+        assert not diagnostics(cluster, HandoverIncomplete) + diagnostics(cluster, MajorityStopped)
 
     # Without a ring to hand over, the nodes depart before gossip has told them about each other.
     settings = LAN.replace(ring={"participate": False}, raft={"dead_after": 10.0})
@@ -216,7 +216,7 @@ def test_old_voters_wait_for_successors_that_fall_silent(returns: bool, seed: in
         if returns:
             await cluster.sleep(20.0)
             assert await cluster[3].config.set("limit", 2) == 2
-        assert bool(notes(cluster, HandoverIncomplete)) != returns
+        assert bool(diagnostics(cluster, HandoverIncomplete)) != returns
 
     settings = LAN.replace(ring={"participate": False})
     run_cluster(scenario, 6, seed=seed, seeds=3, first=0, settings=settings)

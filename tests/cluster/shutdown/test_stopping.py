@@ -66,10 +66,10 @@ def test_the_only_voter_hands_its_vote_over_under_load(seed: int, leaves: bool) 
         only = cluster.leader()
         other = 1 - only
         assert voters(cluster) == {f"n{only}"}
-        gone = trio.Event()
+        departed = trio.Event()
 
         async def client(number: int) -> None:
-            while not gone.is_set():
+            while not departed.is_set():
                 try:
                     async with cluster[other].sync.lock(f"l{number}", ttl=10.0, wait=2.0):
                         await cluster.sleep(0.002)
@@ -81,7 +81,7 @@ def test_the_only_voter_hands_its_vote_over_under_load(seed: int, leaves: bool) 
         await cluster.sleep(0.3)
         await (cluster.leave(only) if leaves else cluster.stop(only))
         await cluster[other].config.set("ledger", 1, timeout=2 * cluster.bounds.E)
-        gone.set()
+        departed.set()
 
         assert voters(cluster) == {f"n{other}"}
         cluster.restart(only)

@@ -57,12 +57,12 @@ async def mail(order: Any) -> None:
     """Do nothing; the handler exists so that its group appears in the console."""
 
 
-async def fill(node: microos.Node, folder: Path) -> None:
+async def fill(node: microos.Node, directory: Path) -> None:
     """Store something in each package."""
     config, carts, sessions = node.config, node.kv.bucket("carts"), node.kv.bucket("sessions")
     customers = node.db.table("customers", dict[str, Any], database="shop")
     values = {f"customer-{number}": {"items": ["book"], "note": HOSTILE} for number in range(60)}
-    await node.db.serve("shop", f"sqlite:///{folder}/shop.db")
+    await node.db.serve("shop", f"sqlite:///{directory}/shop.db")
     await persistently(
         lambda: config.set("orders", {"per_minute": 600, "note": HOSTILE}, reason="first version"),
         lambda: config.set("orders.per_minute", 900, reason=HOSTILE),
@@ -103,15 +103,15 @@ async def load(node: microos.Node) -> None:
         await trio.sleep(0.1)
 
 
-async def main(name: str, folder: Path, *seeds: str) -> None:
+async def main(name: str, directory: Path, *seeds: str) -> None:
     log.setup(console=False)
     secret = os.environ["MICROOS_SECRET"]
     settings = microos.Settings.local(
-        cluster="proc", name=name, data_dir=folder / name, secret=secret
+        cluster="proc", name=name, data_dir=directory / name, secret=secret
     )
     async with microos.open(orders, payments, stock, settings=settings, seeds=seeds) as node:
         await node.wait_ready()
-        await fill(node, folder)
+        await fill(node, directory)
         async with node.sync.lock("ledger", ttl=60.0), node.sync.leader("scheduler", ttl=60.0):
             print("ready", flush=True)
             await load(node)

@@ -48,7 +48,7 @@ HOSTILE_VIEWS = ("logs", "events", "config", "store", "databases")
 LOOKS: Any = (("light", 1440), ("dark", 390), ("dark", 1440), ("light", 390))
 """Pairs of theme and window width. Only the first two run without `--scale 2`."""
 
-FAULTS = Path(__file__).with_name("faults.js").read_text(encoding="utf-8")
+LAYOUT_PROBLEMS = Path(__file__).with_name("faults.js").read_text(encoding="utf-8")
 """A JavaScript function that returns the page's layout problems."""
 
 SECRET = {"MICROOS_SECRET": format_key(b"k" * KEY_SIZE)}
@@ -76,17 +76,17 @@ class Console(NamedTuple):
 def console(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Console]:
-    folder, address = tmp_path_factory.mktemp("console"), f"127.0.0.1:{free_port()}"
+    directory, address = tmp_path_factory.mktemp("console"), f"127.0.0.1:{free_port()}"
     settings = microos.Settings.local(
         cluster=CLUSTER,
         name="entry",
         bind=address,
-        data_dir=folder / "entry",
+        data_dir=directory / "entry",
         secret=SECRET["MICROOS_SECRET"],
     )
     chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
-    others = Processes(folder, **SECRET)
+    others = Processes(directory, **SECRET)
     count = 2 if request.config.getoption("scale") == 1 else 7
     others.make(count, "--join", address)
     seeds = (*others.seeds, address)
@@ -96,7 +96,7 @@ def console(
         stack.enter_context(others)
         for process in others.all:
             process.start()
-        shop = stack.enter_context(shop_node(folder, seeds))
+        shop = stack.enter_context(shop_node(directory, seeds))
         playwright = stack.enter_context(sync_playwright())
         arguments = ["--no-sandbox"] if Path("/proc/self").owner() == "root" else []
         browser = stack.enter_context(
@@ -114,9 +114,9 @@ def console(
 
 
 @contextmanager
-def shop_node(folder: Path, seeds: tuple[str, ...]) -> Iterator[subprocess.Popen[str]]:
+def shop_node(directory: Path, seeds: tuple[str, ...]) -> Iterator[subprocess.Popen[str]]:
     """Run `shop.py`, which prints `ready`, for the duration of the block."""
-    command = [sys.executable, shop_program.__file__, "shop-1", str(folder), *seeds]
+    command = [sys.executable, shop_program.__file__, "shop-1", str(directory), *seeds]
     environment = {**os.environ, **SECRET}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
         try:
@@ -169,7 +169,7 @@ def test_each_view_is_readable_and_accessible_and_escapes_stored_strings(
             page.emulate_media(color_scheme=theme)
             page.set_viewport_size({"width": width, "height": 900})
             where = f"{view}, {theme}, {width} pixels"
-            assert page.evaluate(FAULTS) == [], where
+            assert page.evaluate(LAYOUT_PROBLEMS) == [], where
             assert page.locator("main script, main img").count() == 0, where
             if width == 1440 or scale > 1:  # Axe is slow.
                 # Everything outside `main` is the same in every view.
@@ -311,12 +311,12 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
 
 def test_a_large_cluster_is_readable(console: Console) -> None:
     page = console.page
-    page.route("**/api/v1/*", answer_for_large_cluster)
+    page.route("**/api/v1/*", fake_large_cluster)
     page.reload()
     for view in ("overview", "services", "nodes"):
         show(page, view)
         expect(page.get_by_text("200 nodes").first).to_be_visible()
-        assert page.evaluate(FAULTS) == [], view
+        assert page.evaluate(LAYOUT_PROBLEMS) == [], view
     page.unroute("**/api/v1/*")
     page.reload()
 
@@ -379,8 +379,8 @@ def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) 
             "bars => bars.map(bar => [...bar.children].map(part => part.style.height).join(' '))"
         )
     # Each bar stacks errors, then other lines. Future timestamps land in the last bar.
-    shown = {index: bar for index, bar in enumerate(bars) if bar != "0% 0%"}
-    assert shown == {0: "0% 50%", 30: "50% 50%", 59: "50% 0%"}
+    displayed = {index: bar for index, bar in enumerate(bars) if bar != "0% 0%"}
+    assert displayed == {0: "0% 50%", 30: "50% 50%", 59: "50% 0%"}
 
 
 def test_locks_show_the_state_of_their_holders(console: Console) -> None:
@@ -421,7 +421,7 @@ def test_dead_nodes_appear_in_the_overview(console: Console) -> None:
     print(f"both dead nodes have appeared within {time.monotonic() - killed:.1f} s")
 
 
-def answer_for_large_cluster(route: Route) -> None:
+def fake_large_cluster(route: Route) -> None:
     """Fake the API responses of a cluster with 200 nodes and 50 services."""
     part = route.request.url.partition("/api/v1/")[2].partition("?")[0]
     if part not in LARGE:
@@ -433,7 +433,7 @@ def answer_for_large_cluster(route: Route) -> None:
 
 
 HISTORY = [float(number % 7) for number in range(30)]
-FIGURES = {"rate": 90.0, "error_rate": 0.0, "p50_ms": 2.0, "p99_ms": 30.0}
+STATISTICS = {"rate": 90.0, "error_rate": 0.0, "p50_ms": 2.0, "p99_ms": 30.0}
 MEMBERS = [{"name": f"node-{i}", "state": "dead" if i == 7 else "alive"} for i in range(200)]
 SERVICES = [
     {
@@ -442,7 +442,7 @@ SERVICES = [
         "versions": {"1.0": 0.75, "1.1": 0.25},
         "instances": 4,
         "instances_up": 4,
-        **FIGURES,
+        **STATISTICS,
         "rate_history": HISTORY,
         "error_rate_history": HISTORY,
     }
@@ -473,7 +473,7 @@ LARGE: dict[str, Any] = {
         "service_count": 50,
         "events": [],
         "metrics": {
-            **FIGURES,
+            **STATISTICS,
             "rate_history": HISTORY,
             "error_rate_history": HISTORY,
             "p99_history": HISTORY,
@@ -484,7 +484,7 @@ LARGE: dict[str, Any] = {
     "service-map": {
         "services": SERVICES,
         "edges": [
-            {"from": f"service-{i // 3}", "to": f"service-{i}", **FIGURES} for i in range(1, 50)
+            {"from": f"service-{i // 3}", "to": f"service-{i}", **STATISTICS} for i in range(1, 50)
         ],
     },
     "services": SERVICES,
