@@ -197,7 +197,7 @@ def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
     )
     _, introspect = AuthorizationServer(lambda: node).paths["/oauth/introspect"]
 
-    def answer(token: str) -> dict[str, Any]:
+    def introspection_of(token: str) -> dict[str, Any]:
         body = urlencode({"client_id": "operator", "client_secret": "s", "token": token}).encode()
         kind = {"content-type": "application/x-www-form-urlencoded"}
         found: dict[str, Any] = json.loads(
@@ -208,11 +208,11 @@ def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
     valid, revoked, expired = issuer.token(), issuer.token(id="t2"), issuer.signed(exp=NOW - 30)
     issuer.machine.revoked["t2"] = NOW
 
-    found = answer(valid)
+    found = introspection_of(valid)
     assert (found["active"], found["sub"], found["scope"]) == (True, "ann", "read")
     refresh = f"{'a' * 24}.{'b' * 43}"
-    for token in (expired, revoked, "nonsense", refresh):
-        assert answer(token) == {"active": False}
+    for token in (expired, revoked, "garbage", refresh):
+        assert introspection_of(token) == {"active": False}
 
 
 @pytest.mark.bench

@@ -178,7 +178,7 @@ def test_a_follower_rejects_a_snapshot_that_it_cannot_restore(fault: str) -> Non
         chunks = [b"x"] if fault == "chunks" else machines.snapshot()
         if fault == "state":
             mark = replace(mark, index=machines.applied)
-            invalid = encode((ConfigMachine.number, ConfigMachine.version, b"nonsense"))
+            invalid = encode((ConfigMachine.number, ConfigMachine.version, b"garbage"))
             chunks = [*machines.snapshot(without=[ConfigMachine.number]), invalid]
         data = encode_snapshot(mark, chunks)
         offer = SnapshotOffer(7, InstallSnapshot(term, mark), len(data), xxh3(data))

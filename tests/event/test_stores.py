@@ -227,7 +227,7 @@ class Server:
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(self._port)]
         command += ["--appendonly", "yes", "--save", "", "--dir", str(self._directory)]
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        eventually(self._is_responding, "redis-server answers")
+        eventually(self._is_responding, "redis-server responds")
 
     def _is_responding(self) -> bool:
         with socket.socket() as probe:

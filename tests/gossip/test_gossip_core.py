@@ -348,15 +348,15 @@ def test_rejected_join_is_reported_once_with_the_rejecting_seed() -> None:
     node = core()
     seed = address("a")
     node.join([seed], 0.0)
-    refused: list[diagnostics.JoinRejected] = []
+    rejected: list[diagnostics.JoinRejected] = []
 
     for attempt in range(3):
         now = 10.0 * attempt
         run(node, now)
         node.receive(DialCompleted(seed, NodeId("a"), BootId(9), "ok"), None, now)
-        refuse = JoinRejection("name", "10.0.0.2", ord("b"))
-        node.receive(refuse, sender("a", boot=9, link=True), now)
-        refused += [
+        rejection = JoinRejection("name", "10.0.0.2", ord("b"))
+        node.receive(rejection, sender("a", boot=9, link=True), now)
+        rejected += [
             diagnostic
             for diagnostic in node.take().diagnostics
             if isinstance(diagnostic, diagnostics.JoinRejected)
@@ -364,7 +364,7 @@ def test_rejected_join_is_reported_once_with_the_rejecting_seed() -> None:
         [response] = node.seeds_missing().values()
         assert response == JoinOutcome("rejected:name", NodeId("a"), address("b"))
 
-    assert refused == [diagnostics.JoinRejected("name", NodeId("a"), seed)]
+    assert rejected == [diagnostics.JoinRejected("name", NodeId("a"), seed)]
 
 
 def test_messages_of_another_cluster_are_not_merged() -> None:

@@ -93,10 +93,10 @@ def test_message_with_a_field_out_of_bounds_is_skipped(wrong: list[object]) -> N
 def test_corrupt_bytes_raise_only_remote_protocol_error(
     noise: bytes, place: int, byte: int
 ) -> None:
-    whole = bytearray(encode(BucketRecords(1, 3, True, RECORDS)))
-    whole[place % len(whole)] = byte
+    encoded = bytearray(encode(BucketRecords(1, 3, True, RECORDS)))
+    encoded[place % len(encoded)] = byte
 
-    for data in (noise, bytes(whole), encode(RECORDS)[: place % 100]):
+    for data in (noise, bytes(encoded), encode(RECORDS)[: place % 100]):
         # Corrupt data may still decode to a valid message. Any other exception fails the test.
         with suppress(RemoteProtocolError):
             decode_datagram(data)

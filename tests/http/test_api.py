@@ -366,7 +366,7 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
         assert json.loads(data.removeprefix(b"data: "))["level"] == "info"
 
         tails[1].close()
-        readers.enter_context(eventually(lambda: _tail(url), "the place is free"))
+        readers.enter_context(eventually(lambda: _tail(url), "the slot is free"))
         assert process.terminate() == 0  # The other clients are still reading.
 
 
@@ -402,7 +402,9 @@ def test_an_application_stops_even_while_a_browser_follows_the_log() -> None:
         def url() -> str:
             return subprocess.run(command, capture_output=True, text=True, timeout=30.0).stdout
 
-        tail = eventually(lambda: _tail(eventually(url, "the node runs").strip()), "it answers")
+        tail = eventually(
+            lambda: _tail(eventually(url, "the node runs").strip()), "the server responds"
+        )
         assert tail.readline()
         application.terminate()
         _, log = application.communicate(timeout=TIMEOUT)

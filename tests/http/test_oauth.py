@@ -170,7 +170,7 @@ def test_authlib_completes_all_flows(server: Server) -> None:
 
     assert is_active()
     assert session.revoke_token(urls["revocation_endpoint"], token=newer["refresh_token"]).ok
-    eventually(lambda: not is_active(), "the other node knows the end of the login")
+    eventually(lambda: not is_active(), "the other node has seen the revocation")
 
 
 def test_requests_oauthlib_completes_all_flows(

@@ -40,9 +40,9 @@ def test_the_console_loads_nothing_from_other_hosts() -> None:
 
 
 def test_vendored_libraries_are_unmodified() -> None:
-    diagnostic = (FOLDER / "vendor/README.md").read_text(encoding="utf-8")
+    readme = (FOLDER / "vendor/README.md").read_text(encoding="utf-8")
 
-    checksums = dict(re.findall(r"(?m)^\| `(.+?)` .* `([0-9a-f]{64})` \|$", diagnostic))
+    checksums = dict(re.findall(r"(?m)^\| `(.+?)` .* `([0-9a-f]{64})` \|$", readme))
 
     libraries = [path for path in SERVED if path.parent.name == "vendor"]
     assert checksums == {path.name: sha256(path.read_bytes()).hexdigest() for path in libraries}

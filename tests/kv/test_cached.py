@@ -26,7 +26,7 @@ import microos
 from microos.errors import RejectedError
 from microos.kv._fingerprint import fingerprint, qualified_name
 from tests.acceptance.test_kv import ready
-from tests.portal.test_programs import run
+from tests.portal.test_applications import run
 from tests.sim.scenario import Cluster
 
 GET = microos.remote("weather.get", returns=int)

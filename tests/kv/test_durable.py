@@ -75,13 +75,13 @@ def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        diagnostics = cluster[0].kv.bucket("notes", str, durable=True)
-        await diagnostics.put("early", secret)
+        notes = cluster[0].kv.bucket("notes", str, durable=True)
+        await notes.put("early", secret)
         packets = cluster.capture()
         cluster.start(5)
         await start_client(cluster, 4)
         await cluster.wait_until(lambda: cluster[5].statistics().role == "observer", 30.0)
-        await diagnostics.put("late", secret)
+        await notes.put("late", secret)
         await cluster.sleep(3.0)
 
         assert {p.receiver for p in packets if secret.encode() in p.data} <= {

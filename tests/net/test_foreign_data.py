@@ -221,7 +221,7 @@ async def test_foreign_source_is_reported_once_a_minute(
     node = await sim.node("a", 1)
 
     for _ in range(30):
-        await read_all(await outsider(sim, node, b"nonsense"))
+        await read_all(await outsider(sim, node, b"garbage!"))
         await trio.sleep(3.0)
 
     assert node.count("foreign") == 30

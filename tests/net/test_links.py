@@ -498,10 +498,10 @@ async def test_invalid_frame_closes_the_link(sim: Simulation, autojump_clock: Mo
     a, b = await _pair(sim)
 
     def reject(body: bytes) -> None:
-        raise RemoteProtocolError("expected a vote, found nonsense")
+        raise RemoteProtocolError("expected a vote, found garbage")
 
     b.on_frame = reject
-    a.send(b, b"nonsense")
+    a.send(b, b"garbage")
     await until(lambda: bool(a.losses))
 
     assert a.losses == [LinkLost(b.node, b.boot, clean=True)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.portal.test_programs import run
+from tests.portal.test_applications import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.proc]
 

@@ -429,7 +429,7 @@ def test_every_group_with_a_majority_converges(current: AutopilotInput) -> None:
         else:
             current = msgspec.structs.replace(current, configuration=after(current, decision))
     assert next_action(current) is None
-    if 2 * len(usable(current, initial_voters)) <= len(started_at):
+    if 2 * len(usable(current, initial_voters)) <= len(initial_voters):
         assert current.configuration.voters == initial_voters
         return
 

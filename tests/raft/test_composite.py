@@ -238,7 +238,7 @@ def test_a_new_cluster_starts_with_the_empty_state_at_its_first_snapshot() -> No
     [
         [],
         [b"\xc1"],
-        [encode((0, 1, b"nonsense"))],
+        [encode((0, 1, b"garbage"))],
         [encode((42, 1, b""))],
         [encode((7, 2, b""))],
     ],

@@ -71,7 +71,7 @@ class Stranger:
                 Index(self.previous + offset),
                 self.fuzzer.number(),
                 self.random.choice([EntryKind.COMMAND, EntryKind.EMPTY]),
-                b"nonsense",
+                b"garbage",
             )
             for offset in range(1, self.random.choice([1, 2, 4]))
         )

@@ -449,13 +449,13 @@ ENCODED = encode_state(LAST)
 @given(st.data())
 @settings(max_examples=60, deadline=None)
 def test_corrupt_bytes_are_a_protocol_error_or_another_state(data: st.DataObject) -> None:
-    whole = bytearray(ENCODED)
-    at = data.draw(st.integers(0, 200) | st.integers(0, len(whole) - 1))
-    whole[at] ^= data.draw(st.integers(1, 255))
-    cut = data.draw(st.integers(0, len(whole)) | st.just(len(whole)))
+    encoded = bytearray(ENCODED)
+    at = data.draw(st.integers(0, 200) | st.integers(0, len(encoded) - 1))
+    encoded[at] ^= data.draw(st.integers(1, 255))
+    cut = data.draw(st.integers(0, len(encoded)) | st.just(len(encoded)))
 
     try:
-        state = decode_state(bytes(whole[:cut]))
+        state = decode_state(bytes(encoded[:cut]))
     except RemoteProtocolError:
         return
     assert state != LAST

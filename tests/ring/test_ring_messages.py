@@ -164,12 +164,12 @@ def test_random_bytes_are_a_message_or_a_protocol_error(data: bytes) -> None:
 
 @given(st.one_of([made(kind) for kind in [*REQUESTS, *RESPONSES]]), st.data())
 def test_corrupt_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.DataObject) -> None:
-    whole = bytearray(encode(message))
-    at = data.draw(st.integers(0, len(whole) - 1))
-    whole[at] = data.draw(st.integers(0, 255))
+    encoded = bytearray(encode(message))
+    at = data.draw(st.integers(0, len(encoded) - 1))
+    encoded[at] = data.draw(st.integers(0, 255))
 
-    attempt(bytes(whole))
-    attempt(bytes(whole[:at]))
+    attempt(bytes(encoded))
+    attempt(bytes(encoded[:at]))
 
 
 @pytest.mark.parametrize(

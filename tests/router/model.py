@@ -6,7 +6,7 @@ callers. The demand of a call is N(10 ms, 10 ms), redrawn until positive, and it
 is the demand / the speed of the instance. The network delays each message by 0.25 ms. Calls
 have a deadline of 1 s, and expired ones are not started. The seed determines everything.
 
-    arrival ─▶ choose, begin ─ 0.25 ms ─▶ queue ─▶ worker ─ 0.25 ms ─▶ answered or failed
+    arrival ─▶ choose, begin ─ 0.25 ms ─▶ queue ─▶ worker ─ 0.25 ms ─▶ response or failure
 
 There are no retries and no hedges.
 """

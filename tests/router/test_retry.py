@@ -77,7 +77,7 @@ def draining() -> UnavailableError:
         (RejectedError("no"), True, False),
         (ConflictError("no"), True, False),
         (RemoteError("raised"), True, False),
-        (RemoteProtocolError("nonsense"), True, False),
+        (RemoteProtocolError("garbage"), True, False),
         (UnavailableError("refused", retried=True), True, False),
     ],
 )

@@ -33,12 +33,14 @@ def keyring(*keys: bytes, label: str = "shop") -> Keyring:
     return Keyring(keys or (A,), label)
 
 
-def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes = HEAD) -> str:
-    """Return the reason why `opener` rejects a payload of `sealer`."""
-    encrypted = sealer.encrypt(BootId(7), 1, HEAD, b"payload")
+def reason_of(
+    decrypter: Keyring, encrypter: Keyring, *, sender: int = 7, head: bytes = HEAD
+) -> str:
+    """Return the reason why `decrypter` rejects a payload of `encrypter`."""
+    encrypted = encrypter.encrypt(BootId(7), 1, HEAD, b"payload")
     with pytest.raises(DecryptionError) as caught:
-        opener.decrypt(sealer.primary_id, BootId(sender), 1, head, encrypted)
-    opener.check()
+        decrypter.decrypt(encrypter.primary_id, BootId(sender), 1, head, encrypted)
+    decrypter.check()
     return caught.value.reason
 
 

@@ -36,7 +36,7 @@ def endpoint(handler: Callable[..., Any]) -> Endpoint:
     return Endpoint("shop", handler)
 
 
-async def place(order: Order, count: int = 1, diagnostic: str | None = None) -> Receipt:
+async def place(order: Order, count: int = 1, note: str | None = None) -> Receipt:
     raise AssertionError
 
 

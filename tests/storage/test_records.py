@@ -51,9 +51,9 @@ def test_batches_round_trip(written: list[list[WalRecord]]) -> None:
 def test_torn_batch_is_read_completely_or_not_at_all(
     earlier: list[list[WalRecord]], last: list[WalRecord], seed: int
 ) -> None:
-    whole = segment(earlier)
+    intact = segment(earlier)
     start = len(segment(earlier, 0))
-    torn = torn_write(whole, start, encode_batch(last, len(earlier) + 1, SALT), seed)
+    torn = torn_write(intact, start, encode_batch(last, len(earlier) + 1, SALT), seed)
 
     contents = read_segment(torn, SALT)
 
@@ -84,11 +84,11 @@ def torn_write(data: bytes, offset: int, written: bytes, seed: int) -> bytes:
 def test_changed_byte_is_reported_as_corruption(
     written: list[list[WalRecord]], data: st.DataObject
 ) -> None:
-    whole = bytearray(segment(written))
-    offset = data.draw(st.integers(HEADER_SIZE, len(whole) - 1))
-    whole[offset] ^= data.draw(st.integers(1, 255))
+    intact = bytearray(segment(written))
+    offset = data.draw(st.integers(HEADER_SIZE, len(intact) - 1))
+    intact[offset] ^= data.draw(st.integers(1, 255))
 
-    contents = read_segment(bytes(whole), SALT)
+    contents = read_segment(bytes(intact), SALT)
 
     found = [list(batch.records) for batch in contents.batches]
     zeroed = any(bytes(256) in record.payload for record in written[-1])

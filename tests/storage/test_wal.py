@@ -433,7 +433,7 @@ async def test_corrupted_byte_is_detected_or_harmless() -> None:
     memory_disk = MemoryDisk()
     await write_segments(memory_disk)
     files = memory_disk.durable()
-    _, whole = await opened(memory_disk.attach())
+    _, intact = await opened(memory_disk.attach())
     generator = random.Random(0)
     damaged = harmless = 0
 
@@ -448,7 +448,7 @@ async def test_corrupted_byte_is_detected_or_harmless() -> None:
                 assert memory_disk.durable()[name][:offset] == data[:offset]
             else:
                 harmless += 1
-                assert state_of(found) == state_of(whole)
+                assert state_of(found) == state_of(intact)
 
     assert damaged > 400 > harmless > 0
 

@@ -115,7 +115,7 @@ class Shop:
     def diagnostics(self, kind: type) -> list[Any]:
         return [
             diagnostic.what
-            for diagnostic in self.cluster.diagnostics
+            for diagnostic in self.cluster.notes
             if isinstance(diagnostic.what, kind)
         ]
 

@@ -41,7 +41,9 @@ def test_the_next_command_carries_the_commit_index_to_followers(
 
         await leader.config.set("counter", "last")
         await cluster.wait_until(
-            lambda: follower.config.get("counter") == "last", 0.02, "the follower knows it at once"
+            lambda: follower.config.get("counter") == "last",
+            0.02,
+            "the follower learns it immediately",
         )
 
     run_cluster(scenario, 3, seed=1)

@@ -272,7 +272,7 @@ def test_the_later_of_two_processes_with_the_same_id_exits(seed: int) -> None:
 
         await cluster.sleep(chance.random())
         cluster.start_soon(partial(copied.begin(cluster.hub).run, live))
-        await cluster.wait_until(lambda: bool(said), 10.0, "the copy has ended")
+        await cluster.wait_until(lambda: bool(said), 10.0, "the duplicate has exited")
 
         assert f"the process at {original.ip}:{PORT} has the same node ID" in said[0]
         await cluster.ready()

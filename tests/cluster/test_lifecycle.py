@@ -300,7 +300,7 @@ def test_a_failed_fsync_stops_one_member_and_the_others_continue(leads: bool) ->
         cluster.start_soon(wait_failed)
         cluster.disk(victim, broken=True)
         await cluster[other].config.set("ledger", 1, timeout=20.0)
-        await cluster.wait_until(lambda: bool(failed), 5.0, "it said so")
+        await cluster.wait_until(lambda: bool(failed), 5.0, "the problem is reported")
 
         (diagnostic,) = [n for n in cluster.notes if isinstance(n.what, StorageFailed)]
         assert diagnostic.node == victim
@@ -452,7 +452,9 @@ def test_a_voter_that_leaves_is_replaced_immediately() -> None:
                 voters = cluster[rest[0]].statistics().voters
                 return len(voters) == 3 and f"n{leaver}" not in voters
 
-            await cluster.wait_until(replaced, 10 * cluster.bounds.E, "the leaver was replaced")
+            await cluster.wait_until(
+                replaced, 10 * cluster.bounds.E, "the departed voter is replaced"
+            )
         crashed = cluster.leader()
         cluster.crash(crashed)
         survivor = next(n for n in rest if n != crashed)
@@ -627,7 +629,7 @@ def test_a_port_in_use_raises_an_error_that_names_the_remedy() -> None:
                 said.append(error)
 
         cluster.start_soon(start)
-        await cluster.wait_until(lambda: bool(said), 1.0, "it was refused")
+        await cluster.wait_until(lambda: bool(said), 1.0, "the command is rejected")
 
     run_cluster(scenario, 4, seed=14, first=3)
 
