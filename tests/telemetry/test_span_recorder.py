@@ -47,13 +47,13 @@ def test_the_caller_decides_on_sampling_and_failures_are_always_kept() -> None:
     end_within(always, is_sampled=False)
     end_within(never, is_sampled=False)
     end_within(never, is_sampled=False, error=RejectedError("wrong arguments"))
-    assert (list(always.kept), list(never.kept)) == ([], [])
+    assert (list(always.retained), list(never.retained)) == ([], [])
 
     end_within(never, is_sampled=False, error=OSError("the disk is full"))
-    assert len(never.kept) == 1
+    assert len(never.retained) == 1
     forced = new_recorder(sample=0.0, slow=1e9)
     end_within(forced, is_sampled=True)
-    assert len(forced.kept) == 1
+    assert len(forced.retained) == 1
 
 
 def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
