@@ -128,7 +128,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
 def test_cassandra_rejects_searches_that_read_too_many_rows(
     cassandra: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cassandra_module, "READ_MAX", 11)
+    monkeypatch.setattr(cassandra_module, "SCAN_ROWS_MAX", 11)
     backend = open_backend(cassandra, 1)
     database = Database("shop", backend, time.time)
     schema = TableDefinition("many", {"customer": "text", "total": "integer"})
