@@ -91,7 +91,7 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
                         step = {"requires": item.value if item else None, "leaves": unique}
                     case _:
                         step = {"requires": await things.get("k")}
-                history.append(Step(started=started, ended=cluster.now, **step))  # type: ignore[arg-type]
+                history.append(Step(begun=started, ended=cluster.now, **step))  # type: ignore[arg-type]
 
         async with trio.open_nursery() as nursery:
             for number in range(10):
