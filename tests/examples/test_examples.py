@@ -205,7 +205,7 @@ def test_an_uninvolved_node_shows_why_an_order_failed(tmp_path: Path) -> None:
 
         # The trace of the first order may include attempts that failed before `orders` had
         # discovered the other services.
-        call("orders.place", {**order, "id": "o-9"})
+        call("orders.place", {**order, "id": "o-9", "count": 1})
 
         def succeeded() -> list[str]:
             lines = node.ask("logs", text="order placed")["lines"]
