@@ -26,7 +26,7 @@ import pytest
 import microos
 from microos._base.handle import Handle
 from microos.blocking import LazyNode
-from microos.router import Choice
+from microos.router import SelectedInstance
 from microos.service import Remote, RemoteStream
 from microos.testing import Cluster
 from tests.core import core_modules
@@ -170,7 +170,7 @@ def signatures() -> Iterator[tuple[str, Any]]:
     made_by_microos = (
         Handle,
         LazyNode,
-        Choice,
+        SelectedInstance,
         Cluster,
         Remote,
         RemoteStream,

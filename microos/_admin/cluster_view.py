@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.discovery._discovery import Instance
     from microos.gossip.members import GossipMember
-    from microos.metrics._traffic import CallSeries, CallStatistics, Report, Reports
+    from microos.metrics._traffic import CallSeries, CallStatistics, NodeTraffic, TrafficHistory
 
 Period = Literal[300, 900, 3600, 21600, 86400]
 """The length, in seconds, of the time window that statistics and charts cover."""
@@ -66,7 +66,12 @@ class TrafficSummary:
     """
 
     def __init__(
-        self, reports: Reports, period: int, callers: Mapping[str, str], *, is_live: bool = False
+        self,
+        reports: TrafficHistory,
+        period: int,
+        callers: Mapping[str, str],
+        *,
+        is_live: bool = False,
     ) -> None:
         from microos.discovery._record import is_internal
         from microos.metrics._traffic import CallStatistics, ClusterTraffic, service_of
@@ -109,7 +114,7 @@ class _TrafficCache:
     def __init__(self) -> None:
         import trio
 
-        self.last_reports: dict[str, Report] = {}
+        self.last_reports: dict[str, NodeTraffic] = {}
         self._lock = trio.Lock()
         self._summaries: dict[int, tuple[float, TrafficSummary]] = {}
 
@@ -139,7 +144,7 @@ class ClusterView:
     """A snapshot of the members and services. `with_traffic` adds the reports of all nodes."""
 
     traffic: TrafficSummary
-    last_reports: Mapping[str, Report]
+    last_reports: Mapping[str, NodeTraffic]
     """The last report from each member, including those that are now unresponsive."""
 
     def __init__(self, node: Node, period: int = 900) -> None:

@@ -27,8 +27,8 @@ from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.gossip.members import MemberState, listed_members
 from microos.kv._durable import DurableUsage
 from microos.kv._losses import DataLoss
-from microos.log._recent import Line
-from microos.monitor._monitor import ServiceHealth, Usage
+from microos.log._recent import LogLine
+from microos.monitor._monitor import ResourceUsage, ServiceHealth
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
 
@@ -87,7 +87,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """The zone and storage state that the member advertises."""
     owns_keys: bool = False
     """Whether it is a replica owner that hasn't been decommissioned."""
-    usage: Usage | None = None
+    usage: ResourceUsage | None = None
     """Its resource usage, or None if it didn't respond."""
     ahead: float = 0.0
     """A lower bound, in seconds, on how far its wall clock is ahead of the local one."""
@@ -111,7 +111,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether machines need a join token."""
     memory: float = 0.0
     """The fraction of its memory limit that the local KV store uses."""
-    logged: tuple[Line, ...] = ()
+    logged: tuple[LogLine, ...] = ()
     """Each node's most recent log line for each of `REPORTED_EVENTS`."""
     starts: dict[str, int] = {}
     """The number of instances of each service that started within `RECENT_WINDOW`."""

@@ -57,7 +57,7 @@ def _is_data_directory(name: str) -> bool:
 )
 def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     # Imported here to keep the startup of other commands fast.
-    from microos.log._recent import Line, format_line
+    from microos.log._recent import LogLine, format_line
 
     context = click.get_current_context()
     if query["since"] is not None and context.params["limit"] is None:
@@ -76,7 +76,7 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
             if not has_connected:
                 raise
             page = {"lines": [], "missing": [str(error)]}
-        lines = msgspec.convert(page["lines"], list[Line])
+        lines = msgspec.convert(page["lines"], list[LogLine])
         for line in lines:
             click.echo(format_line(line, as_json=target.as_json))
             after[line.node] = line.time

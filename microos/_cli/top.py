@@ -26,7 +26,7 @@ from microos._cli.signals import signal_handlers
 from microos._cli.tables import LiveScreen
 from microos._cli.target import CommandTarget
 from microos._telemetry.log_record import escape_for_terminal
-from microos.metrics._traffic import PERIODS, CallSeries, Reports
+from microos.metrics._traffic import PERIODS, CallSeries, TrafficHistory
 
 REFRESH_INTERVAL = 1.0
 """Seconds between refreshes."""
@@ -97,7 +97,7 @@ def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
     with target.client() as client:
         members = client.call("members")
         known = [each["service"] for each in client.call("services")]
-        reports = msgspec.convert(client.call("history"), Reports)
+        reports = msgspec.convert(client.call("history"), TrafficHistory)
     traffic = TrafficSummary(reports, PERIODS[0], {}, is_live=True)
     services, nodes = dict.fromkeys([*known, *traffic.services]), []
     for member in members:

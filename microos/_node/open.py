@@ -43,7 +43,7 @@ from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter
-from microos._telemetry.metric_registry import Family, registry
+from microos._telemetry.metric_registry import MetricFamily, registry
 from microos._telemetry.span_recorder import recorders
 from microos.errors import NoMemberError, NoQuorumError, UnavailableError
 from microos.log._output import log_node_event
@@ -314,7 +314,7 @@ async def _run_member(
         await body(member._kernel)
 
 
-def _metrics_of(node: Node) -> Sequence[Family]:
+def _metrics_of(node: Node) -> Sequence[MetricFamily]:
     """Collect a node's metrics from any thread. A stopping node has none."""
     if trio.lowlevel.in_trio_run():
         return node.metrics.collect()

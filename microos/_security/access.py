@@ -42,7 +42,7 @@ from microos._base import limits
 from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
 
-Mode = Literal["off", "permissive", "enforce"]
+EnforcementMode = Literal["off", "permissive", "enforce"]
 """`off` ignores the rules, `permissive` only logs violations, and `enforce` denies them."""
 
 OPERATIONS = tuple(
@@ -435,7 +435,7 @@ class Authorizer:
         self._observe = observe
         self._rules: tuple[Rule, ...] = ()
         self.policy = CompiledPolicy()
-        self.mode: Mode = "off"
+        self.mode: EnforcementMode = "off"
         self.is_known = True
         """Whether this node has loaded the policy, which a new node does when it joins."""
         self.learn: Callable[[float], Awaitable[None]] = _already_loaded
@@ -457,7 +457,7 @@ class Authorizer:
         token, or an empty string if there is none.
         """
 
-    def replace(self, rules: Iterable[Rule], mode: Mode) -> None:
+    def replace(self, rules: Iterable[Rule], mode: EnforcementMode) -> None:
         """Switch to a new set of rules and a new mode."""
         rules = tuple(rules)
         if rules == self._rules and mode == self.mode:

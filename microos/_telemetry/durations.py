@@ -7,7 +7,7 @@ from collections import defaultdict
 from microos._base.limits import SERIES_MAX
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric import Histogram
-from microos._telemetry.metric_registry import Family, Registry
+from microos._telemetry.metric_registry import MetricFamily, Registry
 
 FACTOR = 8
 """The resolution of the recent durations, which keeps their quantiles within 4.4%."""
@@ -69,7 +69,7 @@ class SpanDurations(Histogram):
         recent, self._recent = self._recent, {}
         return recent
 
-    def collect(self) -> Family:
+    def collect(self) -> MetricFamily:
         """Return a snapshot of all series, including the buffered durations."""
         self.flush()
         return super().collect()

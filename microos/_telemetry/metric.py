@@ -20,7 +20,7 @@ from typing import ClassVar, Generic, TypeVar
 from microos._base import limits
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.log_record import safe_str
-from microos._telemetry.metric_registry import NAME, Family, Registry, Sample, registry
+from microos._telemetry.metric_registry import NAME, MetricFamily, Registry, Sample, registry
 
 OVERFLOW = "overflow"
 """The value of every label in the catch-all series that takes over at the cardinality limit."""
@@ -332,10 +332,10 @@ class Metric(Generic[S]):
         for series in list(self._series.values()):
             series.reset()
 
-    def collect(self) -> Family:
+    def collect(self) -> MetricFamily:
         """Return a snapshot of all series."""
         samples = [Sample(labels, series.read()) for labels, series in list(self._series.items())]
-        return Family(self.name, self.kind, self.help, self.label_names, samples)
+        return MetricFamily(self.name, self.kind, self.help, self.label_names, samples)
 
 
 class Counter(Metric[CounterSeries]):
@@ -498,7 +498,7 @@ class Histogram(Metric[HistogramSeries]):
         """
         return self.labels().time()
 
-    def collect(self) -> Family:
+    def collect(self) -> MetricFamily:
         """Return a snapshot of all series."""
         family = super().collect()
         family.powers = self._powers

@@ -27,12 +27,12 @@ class Sample(NamedTuple):
     """
 
     labels: tuple[str, ...]
-    """The label values, in the order of `Family.label_names`."""
+    """The label values, in the order of `MetricFamily.label_names`."""
     value: float | Distribution
     """A number for a counter or gauge, or a `Distribution` for a histogram."""
 
 
-class Family(msgspec.Struct, array_like=True):
+class MetricFamily(msgspec.Struct, array_like=True):
     """A snapshot of one metric and all of its series, which Prometheus calls a metric family.
 
     Example:
@@ -62,10 +62,10 @@ class Collector(Protocol):
 
     @property
     def name(self) -> str: ...
-    def collect(self) -> Family: ...
+    def collect(self) -> MetricFamily: ...
 
 
-Source = Callable[[], Iterable[Family]]
+Source = Callable[[], Iterable[MetricFamily]]
 
 
 class Registry:
@@ -105,7 +105,7 @@ class Registry:
                 raise ValueError(f"{name!r} is not a valid label name; rename it")
         self._labels = {name: safe_str(value) for name, value in labels.items()}
 
-    def _with_labels(self, family: Family) -> Family:
+    def _with_labels(self, family: MetricFamily) -> MetricFamily:
         """Return `family` with the constant labels added."""
         added = {name: v for name, v in self._labels.items() if name not in family.label_names}
         if not added:
@@ -128,7 +128,7 @@ class Registry:
         """Register a callback that supplies additional metrics at collection time.
 
         Args:
-            source: A function that takes no arguments and returns an iterable of `Family` objects.
+            source: A function that takes no arguments and returns an iterable of `MetricFamily` objects.
         """
         self._sources.append(source)
 
@@ -143,7 +143,7 @@ class Registry:
         """
         self._sources.remove(source)
 
-    def collect(self, *, has_sources: bool = True) -> list[Family]:
+    def collect(self, *, has_sources: bool = True) -> list[MetricFamily]:
         """Return a snapshot of all metrics, sorted by name.
 
         Args:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator
 from functools import cache
 
-from microos._telemetry.metric_registry import Family, Sample
+from microos._telemetry.metric_registry import MetricFamily, Sample
 
 _PAGE, _TICKS = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 
@@ -64,7 +64,7 @@ def microos_version() -> str:
     return version("microos")
 
 
-def collect() -> Iterator[Family]:
+def collect() -> Iterator[MetricFamily]:
     """Yield a snapshot of the process metrics."""
     yield _family("process_cpu_seconds", "counter", "Total CPU time used, in seconds.", cpu_time())
     yield from _proc_families()
@@ -75,12 +75,12 @@ def collect() -> Iterator[Family]:
     ):
         name = "python_gc_collections" if key == "collections" else f"python_gc_objects_{key}"
         samples = [Sample((str(n),), float(found[key])) for n, found in enumerate(gc.get_stats())]
-        yield Family(name, "counter", help, ("generation",), samples)
+        yield MetricFamily(name, "counter", help, ("generation",), samples)
     help = "Total time spent in garbage collection pauses, in seconds."
     yield _family("python_gc_pause_seconds", "counter", help, _pauses.seconds)
 
 
-def _proc_families() -> Iterator[Family]:
+def _proc_families() -> Iterator[MetricFamily]:
     try:
         with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
             # The command name is in parentheses and may contain spaces.
@@ -108,5 +108,5 @@ def _boot_time() -> float:
         return next((float(line.split()[1]) for line in file if line.startswith(b"btime")), 0.0)
 
 
-def _family(name: str, kind: str, help: str, value: float) -> Family:
-    return Family(name, kind, help, (), [Sample((), float(value))])
+def _family(name: str, kind: str, help: str, value: float) -> MetricFamily:
+    return MetricFamily(name, kind, help, (), [Sample((), float(value))])

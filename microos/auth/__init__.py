@@ -5,7 +5,14 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos._security.access import Decision, Identity, Mode, Rule, acting_as, current_identity
+    from microos._security.access import (
+        Decision,
+        EnforcementMode,
+        Identity,
+        Rule,
+        acting_as,
+        current_identity,
+    )
     from microos._security.audit import AuditRecord
     from microos.auth._accounts import Account, Accounts
     from microos.auth._auth import Auth
@@ -24,9 +31,9 @@ __all__ = [
     "Auth",
     "ClusterCredentials",
     "Decision",
+    "EnforcementMode",
     "Identity",
     "Logins",
-    "Mode",
     "Rule",
     "Token",
     "acting_as",

@@ -25,7 +25,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import SessionId, pack_position
-from microos._security.access import LEEWAY, Mode, Rule
+from microos._security.access import LEEWAY, EnforcementMode, Rule
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.auth._messages import (
     AddRule,
@@ -91,7 +91,7 @@ other records.
 
 class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     revision: int = 0
-    mode: Mode = "off"
+    mode: EnforcementMode = "off"
     accounts: tuple[StoredAccount, ...] = ()
     keys: tuple[SigningKey, ...] = ()
     rules: tuple[Rule, ...] = ()

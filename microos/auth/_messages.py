@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._security.access import AuditContext, Mode, Number, Rule, Text
+from microos._security.access import AuditContext, EnforcementMode, Number, Rule, Text
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
 Strings = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
@@ -146,7 +146,7 @@ class RemoveRule(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 class SetPolicyMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
     audit_context: AuditContext
-    mode: Mode
+    mode: EnforcementMode
 
 
 class IssueCode(msgspec.Struct, frozen=True, array_like=True, tag=8):

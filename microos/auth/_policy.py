@@ -5,7 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from microos._base.handle import Handle, any_thread
-from microos._security.access import ANY_ACCOUNT, Authorizer, Decision, Mode, Rule, check_resource
+from microos._security.access import (
+    ANY_ACCOUNT,
+    Authorizer,
+    Decision,
+    EnforcementMode,
+    Rule,
+    check_resource,
+)
 from microos.auth._accounts import Accounts, is_administrator
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
@@ -40,7 +47,7 @@ class AccessPolicy(Handle):
         return self._access.policy.rules
 
     @property
-    def mode(self) -> Mode:
+    def mode(self) -> EnforcementMode:
         """The enforcement mode: `off`, `permissive` or `enforce`."""
         return self._log.machine.mode
 
@@ -113,7 +120,7 @@ class AccessPolicy(Handle):
         """
         await self._log.submit(RemoveRule(self._log.audit_context(), number), timeout)
 
-    async def set_mode(self, mode: Mode, *, timeout: float = TIMEOUT) -> None:
+    async def set_mode(self, mode: EnforcementMode, *, timeout: float = TIMEOUT) -> None:
         """Set the enforcement mode for the whole cluster.
 
         Args:

@@ -8,20 +8,20 @@ if TYPE_CHECKING:
     from microos._base.watch import Watch
     from microos._security.audit import AuditRecord
     from microos.config._config import Config, ConfigItem, ConfigVersion
-    from microos.config._layers import ConfigSource, Layer
-    from microos.config._secrets import Secrets
-    from microos.config._value import ConfigErrorDetail, Value
+    from microos.config._layers import ConfigLayer, ConfigSource
+    from microos.config._secrets import SecretsMode
+    from microos.config._value import ConfigErrorDetail, ConfigValue
 
 __all__ = [
     "AuditRecord",
     "Config",
     "ConfigErrorDetail",
     "ConfigItem",
+    "ConfigLayer",
     "ConfigSource",
+    "ConfigValue",
     "ConfigVersion",
-    "Layer",
-    "Secrets",
-    "Value",
+    "SecretsMode",
     "Watch",
 ]
 

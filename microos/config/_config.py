@@ -41,9 +41,9 @@ from microos.config._layers import (
 from microos.config._paths import DEFAULT, document_name, parse_path
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
-    Secrets,
+    SecretsMode,
 )
-from microos.config._value import ConfigErrorDetail, DeclaredValues, Value
+from microos.config._value import ConfigErrorDetail, ConfigValue, DeclaredValues
 
 T = TypeVar("T")
 
@@ -157,7 +157,7 @@ class Config(Handle):
 
     @any_thread
     def read(
-        self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "decrypted"
+        self, path: str, *, namespace: str = DEFAULT, secrets: SecretsMode = "decrypted"
     ) -> ConfigItem:
         """Return the value at `path` from the local replica, with its version and revision.
 
@@ -184,7 +184,7 @@ class Config(Handle):
         path: str,
         *,
         namespace: str = DEFAULT,
-        secrets: Secrets = "decrypted",
+        secrets: SecretsMode = "decrypted",
         timeout: float = TIMEOUT,
     ) -> ConfigItem:
         """Like `read`, but linearizable: the result reflects every previously acknowledged write.
@@ -213,7 +213,7 @@ class Config(Handle):
 
     @any_thread
     def watch(
-        self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "decrypted"
+        self, path: str, *, namespace: str = DEFAULT, secrets: SecretsMode = "decrypted"
     ) -> Watch[ConfigItem]:
         """Return an async iterator that yields the item at `path` now and after each change.
 
@@ -230,7 +230,7 @@ class Config(Handle):
         )
 
     @any_thread
-    def value(self, path: str, type: type[T], *, namespace: str = DEFAULT) -> Value[T]:
+    def value(self, path: str, type: type[T], *, namespace: str = DEFAULT) -> ConfigValue[T]:
         """Return a typed handle that validates the value at `path`.
 
         Args:
@@ -373,7 +373,7 @@ class Config(Handle):
     # History.
 
     def history(
-        self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "masked"
+        self, path: str, *, namespace: str = DEFAULT, secrets: SecretsMode = "masked"
     ) -> tuple[ConfigVersion, ...]:
         """Return the last 20 versions of a document, newest first, each with its value at `path`.
 

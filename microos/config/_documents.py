@@ -29,7 +29,7 @@ from microos.config._machine import ConfigMachine
 from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._secrets import (
-    Secrets,
+    SecretsMode,
     contains_mask,
     encrypt_secret,
     is_encrypted,
@@ -75,14 +75,14 @@ class ClusterDocuments:
             "config.read", _resource(namespace, name)
         )
 
-    def value_at(self, path: str, documents: list[bytes], secrets: Secrets) -> Any:
+    def value_at(self, path: str, documents: list[bytes], secrets: SecretsMode) -> Any:
         """Merge documents, given lowest layer first, and return the value at `path`."""
         plain = self.plain_at(path, documents, secrets)
         if not any(MARKER in document or may_contain_secrets(document) for document in documents):
             return plain
         return UNTYPED.convert(plain, "document")
 
-    def plain_at(self, path: str, documents: list[bytes], secrets: Secrets) -> Any:
+    def plain_at(self, path: str, documents: list[bytes], secrets: SecretsMode) -> Any:
         """Like `value_at`, but return the stored representation, with its type tags."""
         if not documents:
             return None

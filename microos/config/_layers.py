@@ -20,7 +20,7 @@ from microos._values.tags import UNSET, is_tag, mark_as_set
 from microos.config._machine import is_plain
 from microos.config._secrets import is_encrypted
 
-Layer = Literal["file", "url", "cluster", "environment", "override"]
+ConfigLayer = Literal["file", "url", "cluster", "environment", "override"]
 """The kinds of configuration source, from lowest to highest precedence."""
 
 
@@ -35,7 +35,7 @@ class ConfigSource(msgspec.Struct, frozen=True):
         [('cluster', 100), ('override', 5)]
     """
 
-    layer: Layer
+    layer: ConfigLayer
     """The kind of source."""
     name: str
     """The file's path or the URL. It is empty for the other layers."""
@@ -63,8 +63,8 @@ class SourceReader(Protocol):
 class LocalSource:
     """The documents from one local source."""
 
-    def __init__(self, layer: Layer, name: str = "") -> None:
-        self.layer: Layer = layer
+    def __init__(self, layer: ConfigLayer, name: str = "") -> None:
+        self.layer: ConfigLayer = layer
         self.name = name
         self.documents: Mapping[str, bytes] = {}
         """Always replaced rather than mutated, because other threads read it."""

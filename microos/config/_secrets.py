@@ -22,7 +22,7 @@ MASK = "(secret)"
 _MARK = FIELD.encode()
 _MASKED = encode(MASK)
 
-Secrets = Literal["decrypted", "masked", "encrypted"]
+SecretsMode = Literal["decrypted", "masked", "encrypted"]
 """How secrets are returned: as plaintext, as the placeholder `(secret)`, or as stored."""
 
 
@@ -50,7 +50,7 @@ def reencrypt_secrets(value: Any, keyring: Keyring, entropy: Callable[[int], byt
     return resolve(value, [], reencrypt)
 
 
-def secret_reader(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
+def secret_reader(secrets: SecretsMode, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
     """Return the function that `resolve` applies to each secret. `path` is for error messages."""
 
     def read_secret(value: Any) -> Any:

@@ -114,7 +114,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         return max(0.0, deadline - self._kernel.runtime.clock.now())
 
 
-class Value(Handle, Generic[T]):
+class ConfigValue(Handle, Generic[T]):
     """A typed handle to a config value. Don't instantiate it; call `Config.value`.
 
     Strings are accepted for numbers, booleans and durations, such as `"100"`, `"true"` and
@@ -311,21 +311,21 @@ class DeclaredValues:
         )
         kernel.telemetry.add_queues(self._updates.queues)
         # A handle remembers its last valid value, so the same declaration must return it again.
-        self._cached: Callable[[str, Any, str], Value[Any]] = lru_cache(limits.CONFIG_VALUES)(
+        self._cached: Callable[[str, Any, str], ConfigValue[Any]] = lru_cache(limits.CONFIG_VALUES)(
             self._create
         )
-        self._declared: deque[Value[Any]] = deque(maxlen=limits.CONFIG_VALUES)
+        self._declared: deque[ConfigValue[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
 
-    def declare(self, path: str, of: type[T], namespace: str) -> Value[T]:
+    def declare(self, path: str, of: type[T], namespace: str) -> ConfigValue[T]:
         """Return the handle for a path and type."""
         try:
             return self._cached(path, of, namespace)
         except TypeError:  # The annotations of a type may be unhashable.
-            return Value(self, path, of, namespace)
+            return ConfigValue(self, path, of, namespace)
 
-    def _create(self, path: str, of: Any, namespace: str) -> Value[Any]:
-        value = Value[Any](self, path, of, namespace)
+    def _create(self, path: str, of: Any, namespace: str) -> ConfigValue[Any]:
+        value = ConfigValue[Any](self, path, of, namespace)
         if namespace == DEFAULT:
             self._declared.append(value)
         return value

@@ -30,7 +30,7 @@ from microos.db._backend import (
     StoredRow,
 )
 from microos.db._fields import IndexedFields
-from microos.db._messages import Mode, SearchRequest, SearchResponse, TableDefinition
+from microos.db._messages import SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -118,7 +118,7 @@ class Database:
         schema: TableDefinition,
         id: str,
         data: str,
-        mode: Mode,
+        mode: WriteMode,
         version: int | None,
         ttl: float | None,
         events: Sequence[EventRecord] = (),
@@ -206,7 +206,7 @@ class Database:
         schema: TableDefinition,
         id: str,
         current: StoredRow | None,
-        mode: Mode,
+        mode: WriteMode,
         version: int | None,
     ) -> None:
         where = f"table {schema.name!r}, record {id!r}"

@@ -18,7 +18,7 @@ Id = Annotated[
 ]
 Data = Annotated[str, msgspec.Meta(max_length=limits.DB_DATA_MAX)]
 
-Mode = Literal["create", "update", "put"]
+WriteMode = Literal["create", "update", "put"]
 """Whether a write requires the record to be absent, requires it to exist, or accepts either."""
 
 

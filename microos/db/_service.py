@@ -28,10 +28,10 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._telemetry.log_record import safe_str
 from microos.config._config import Config
-from microos.config._value import Value
+from microos.config._value import ConfigValue
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._messages import Data, Id, Mode, SearchRequest, SearchResponse, TableDefinition
+from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import SCHEMA as OUTBOX
 from microos.db._outbox import publish_events
@@ -74,7 +74,7 @@ class DatabaseAssignment(msgspec.Struct, frozen=True):
 Assignments = dict[str, DatabaseAssignment]
 
 
-def assignments(config: Config) -> Value[Assignments]:
+def assignments(config: Config) -> ConfigValue[Assignments]:
     """Return the config document that maps database names to their assignments."""
     return config.value("databases", Assignments, namespace="microos")
 
@@ -400,7 +400,7 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         schema: TableDefinition,
         id: Id,
         data: Data,
-        mode: Mode,
+        mode: WriteMode,
         if_version: int | None,
         ttl: float | None,
         events: list[EventRecord],

@@ -26,7 +26,7 @@ from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow
-from microos.db._messages import NAME, Mode, SearchRequest, SearchResponse, TableDefinition
+from microos.db._messages import NAME, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.errors import LimitError, RejectedError
 from microos.event._events import Events
 from microos.event._record import EventRecord
@@ -370,7 +370,7 @@ class Table(Handle, Generic[T]):
 
     async def _write(
         self,
-        mode: Mode,
+        mode: WriteMode,
         id: str,
         value: T,
         if_version: int | None,

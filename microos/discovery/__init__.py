@@ -7,20 +7,26 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos._base.types import Address, BootId, Incarnation, NodeId
     from microos._base.watch import Watch
-    from microos.discovery._discovery import Change, Changes, Discovery, Heartbeat, Instance
+    from microos.discovery._discovery import (
+        Discovery,
+        Heartbeat,
+        Instance,
+        InstanceChange,
+        InstanceChanges,
+    )
     from microos.discovery._record import Subscription
     from microos.gossip.members import GossipMember, MemberState
 
 __all__ = [
     "Address",
     "BootId",
-    "Change",
-    "Changes",
     "Discovery",
     "GossipMember",
     "Heartbeat",
     "Incarnation",
     "Instance",
+    "InstanceChange",
+    "InstanceChanges",
     "MemberState",
     "NodeId",
     "Subscription",

@@ -90,7 +90,7 @@ class Instance(msgspec.Struct, frozen=True):
         return self.state != "unreachable"
 
 
-class Change(msgspec.Struct, frozen=True):
+class InstanceChange(msgspec.Struct, frozen=True):
     """A record that a service instance was created, changed or removed.
 
     Example:
@@ -138,7 +138,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """When this node last received gossip from it, or else first learned of it, in Unix time."""
 
 
-class Changes(ClosableIterator[Change]):
+class InstanceChanges(ClosableIterator[InstanceChange]):
     """An async iterator over the changes to one service's instances.
 
     Don't instantiate this class; use `Discovery.subscribe`. It compares the latest instances with
@@ -158,13 +158,13 @@ class Changes(ClosableIterator[Change]):
         self._clock = clock
         self._known: tuple[Instance, ...] | None = None
         """The instances once all of `_pending` is applied, or None before the first read."""
-        self._pending: deque[Change] = deque()
+        self._pending: deque[InstanceChange] = deque()
 
     async def _acquire(self) -> Release:
         await self._watch._start()
         return self._watch._close
 
-    async def _receive(self) -> Change:
+    async def _receive(self) -> InstanceChange:
         while not self._pending:
             instances, before = await self._watch._next(), self._known
             self._known = instances
@@ -176,18 +176,18 @@ class Changes(ClosableIterator[Change]):
 
 def changes_between(
     before: Sequence[Instance], after: Sequence[Instance], time: float, *, initial: bool = False
-) -> Iterator[Change]:
+) -> Iterator[InstanceChange]:
     """Yield the changes that turn `before` into `after`."""
     old = {instance.node: instance for instance in before}
     new = {instance.node: instance for instance in after}
     for node, i in old.items():
         if node not in new:
-            yield Change("removed", i.service, i.name, time, i, None)
+            yield InstanceChange("removed", i.service, i.name, time, i, None)
     for node, i in new.items():
         if node not in old:
-            yield Change("created", i.service, i.name, time, None, i, initial)
+            yield InstanceChange("created", i.service, i.name, time, None, i, initial)
         elif old[node] != i:
-            yield Change("changed", i.service, i.name, time, old[node], i)
+            yield InstanceChange("changed", i.service, i.name, time, old[node], i)
 
 
 _Snapshot = MappingProxyType[str, tuple[Instance, ...]]
@@ -222,7 +222,7 @@ class Discovery(Handle):
         self._recent: dict[str, tuple[int, float]] = {}
         """Caches each service's `_count_recent` result, with its expiry time."""
         self._watches = WatchRegistry()
-        self._history: deque[Change] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
+        self._history: deque[InstanceChange] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """The changes of the last hour, oldest first."""
         self._self_preservation = SelfPreservation(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = do_nothing
@@ -460,7 +460,7 @@ class Discovery(Handle):
         return len(expiries)
 
     @any_thread
-    def subscribe(self, service: str) -> Changes:
+    def subscribe(self, service: str) -> InstanceChanges:
         """Subscribe to changes in a service's instances. Thread-safe.
 
         Existing instances are reported first, as `created`, so applying every change reproduces
@@ -470,13 +470,13 @@ class Discovery(Handle):
             service: The service name.
 
         Returns:
-            An async iterator of `Change` records, which is also an async context manager.
+            An async iterator of `InstanceChange` records, which is also an async context manager.
         """
-        return Changes(self.watch(service), self._clock)
+        return InstanceChanges(self.watch(service), self._clock)
 
     def history(
         self, service: str = "", *, after: float = 0.0, limit: int = 100, offset: int = 0
-    ) -> list[Change]:
+    ) -> list[InstanceChange]:
         """Return the changes that this node has seen in the last hour, newest first.
 
         Args:

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from microos.event._events import EventReader, Events, GroupInfo, Topic
     from microos.event._machine import Retention
     from microos.event._record import Event
-    from microos.event._topic import Start
+    from microos.event._topic import StartPosition
     from microos.event._transient import Message, MessageReader
 
 __all__ = [
@@ -19,7 +19,7 @@ __all__ = [
     "Message",
     "MessageReader",
     "Retention",
-    "Start",
+    "StartPosition",
     "Topic",
 ]
 

@@ -181,12 +181,12 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         Cost: O(unacknowledged events).
         """
         progress = [partition.progress for partition in self.partitions]
-        pending = {event.position for each in progress for event in each.pending}
+        unacknowledged = {event.position for each in progress for event in each.pending}
         lagging = {key: position for each in progress for key, position in each.lagging}
 
         def is_handled(position: int, key: int) -> bool:
             until = lagging.get(key, progress[key % PARTITIONS].position)
-            return position <= until and position not in pending
+            return position <= until and position not in unacknowledged
 
         return is_handled
 

@@ -29,7 +29,7 @@ DEAD_LETTER_SUFFIX = ".dlq"
 ATTEMPTS = 20
 """The default of `Service.on(attempts=...)`. With backoff, these attempts span 14 minutes."""
 
-Start = Literal["earliest", "latest"]
+StartPosition = Literal["earliest", "latest"]
 """Where a new consumer group starts: at the oldest retained event, or after the newest one."""
 
 
@@ -42,7 +42,7 @@ class DurableSubscription(msgspec.Struct, frozen=True):
     group: str
     attempts: int
     ordered: bool
-    start: Start | None
+    start: StartPosition | None
     """None means "latest" for platform topics and "earliest" for all others."""
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from microos.discovery._discovery import Instance
 from microos.errors import MicroosError
-from microos.router._choice import Choice
+from microos.router._choice import SelectedInstance
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
@@ -29,13 +29,15 @@ UPSTREAM_FAILED = (502, 504)
 class HttpAttempt:
     """A context manager for one attempt. It suppresses errors if the request will be retried."""
 
-    def __init__(self, node: Any, service: str, choice: Choice, *, may_retry: bool) -> None:
+    def __init__(
+        self, node: Any, service: str, choice: SelectedInstance, *, may_retry: bool
+    ) -> None:
         self._node = node
         self._service = service
         self._choice = choice
         self._may_retry = may_retry
         self._has_failed = False
-        self.next: Choice | None = None
+        self.next: SelectedInstance | None = None
         """The instance chosen for the retry, or None if this is the last attempt."""
 
     def record_status(self, status: int) -> None:
@@ -64,7 +66,7 @@ class HttpAttempt:
 
 def attempts(node: Any, service: str, *, may_retry: bool) -> Iterator[HttpAttempt]:
     """Yield the first attempt of a request, and a further one after each retryable failure."""
-    choice: Choice | None = node.router.select(service)
+    choice: SelectedInstance | None = node.router.select(service)
     while choice is not None:
         attempt = HttpAttempt(node, service, choice, may_retry=may_retry)
         yield attempt

@@ -29,7 +29,7 @@ from microos._base.types import unpack_position
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
-from microos._telemetry.metric_registry import Family, Sample
+from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.kv._durable_machine import (
     DeclareDurableBucket,
@@ -401,7 +401,7 @@ class DurableStore:
             TICK_INTERVAL_MAX, (machine.next_expiry - machine.clock) / 1000.0
         )
 
-    def _metrics(self) -> Iterator[Family]:
+    def _metrics(self) -> Iterator[MetricFamily]:
         machine = self.machine
         if self._kernel.log.is_local and not self._kernel.settings.client:
             for name, help, value in (
@@ -409,7 +409,9 @@ class DurableStore:
                 ("bytes", "Bytes of the durable quota in use.", machine.size),
                 ("quota_bytes", "Combined quota for all durable buckets.", machine.quota),
             ):
-                yield Family(f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)])
+                yield MetricFamily(
+                    f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)]
+                )
 
 
 class _UpdateTurns:

@@ -14,10 +14,10 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.log._logger import Logger, context, get
-    from microos.log._logs import FoundLines, Logs
+    from microos.log._logs import LogQueryResult, Logs
     from microos.log._output import setup
-    from microos.log._recent import Line
+    from microos.log._recent import LogLine
 
-__all__ = ["FoundLines", "Line", "Logger", "Logs", "context", "get", "setup"]
+__all__ = ["LogLine", "LogQueryResult", "Logger", "Logs", "context", "get", "setup"]
 
 export_lazily(globals())

@@ -17,15 +17,15 @@ from microos.discovery._discovery import Discovery, nodes_serving
 from microos.errors import RejectedError
 from microos.log._levels import LevelOverrides
 from microos.log._logger import level_number
-from microos.log._recent import Line, LogQuery, recent, take_newest
+from microos.log._recent import LogLine, LogQuery, recent, take_newest
 
 LOGS = "microos.logs"
-"""The internal endpoint that responds to a `LogQuery` with a list of `Line` objects."""
+"""The internal endpoint that responds to a `LogQuery` with a list of `LogLine` objects."""
 
 _decode_query: Decoder[LogQuery] = Decoder(LogQuery)
 
 
-class FoundLines(msgspec.Struct, frozen=True):
+class LogQueryResult(msgspec.Struct, frozen=True):
     """The result of `node.logs.read`.
 
     Example:
@@ -34,7 +34,7 @@ class FoundLines(msgspec.Struct, frozen=True):
         ([], ())
     """
 
-    lines: list[Line]
+    lines: list[LogLine]
     """The matching lines, oldest first."""
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time."""
@@ -70,7 +70,7 @@ class Logs(Handle):
         after: Mapping[str, float] | None = None,
         limit: int = 100,
         timeout: float = 1.0,
-    ) -> FoundLines:
+    ) -> LogQueryResult:
         """Return the most recent log lines from all nodes, sorted by time.
 
         Each process buffers its last 1,000 lines in memory. The buffer holds everything that the
@@ -104,7 +104,7 @@ class Logs(Handle):
                 m.node_id for m in members if m.name == node and (not nodes or m.node_id in nodes)
             }
         responses, missing = await call_all(
-            self._kernel, LOGS, encode(query), list[Line], timeout, nodes=targets
+            self._kernel, LOGS, encode(query), list[LogLine], timeout, nodes=targets
         )
         lines = [
             msgspec.structs.replace(line, node=name)
@@ -112,7 +112,7 @@ class Logs(Handle):
             for line in found
         ]
         lines.sort(key=lambda line: line.time, reverse=True)
-        return FoundLines(take_newest(lines, limit), missing)
+        return LogQueryResult(take_newest(lines, limit), missing)
 
     async def set_level(
         self, logger: str, level: str, *, seconds: float = inf, timeout: float = 5.0

@@ -26,7 +26,7 @@ FIELDS_MAX = 20
 """A record with more fields than this is truncated before it is buffered."""
 
 
-class Line(msgspec.Struct, frozen=True):
+class LogLine(msgspec.Struct, frozen=True):
     """A log line, as returned by `node.logs.read`. Long values are truncated.
 
     Example:
@@ -79,7 +79,7 @@ class RecentLines:
     """A thread-safe ring buffer of log lines."""
 
     def __init__(self) -> None:
-        self._lines: deque[tuple[int, Line | logging.LogRecord]] = deque(
+        self._lines: deque[tuple[int, LogLine | logging.LogRecord]] = deque(
             maxlen=limits.LOG_RECENT_MAX
         )
         """Pairs of level number and line. Small records are only converted when they are read."""
@@ -88,7 +88,7 @@ class RecentLines:
         """Buffer a record. Its values must not be mutated afterwards."""
         self._lines.append((record.levelno, record if _is_small(record) else line_of(record)))
 
-    def read(self, query: LogQuery, node: str) -> list[Line]:
+    def read(self, query: LogQuery, node: str) -> list[LogLine]:
         """Return the lines that match `query`, oldest first.
 
         Args:
@@ -135,9 +135,9 @@ def _is_small(record: logging.LogRecord) -> bool:
     return length <= limits.LOG_TEXT_MAX
 
 
-def take_newest(lines: Iterable[Line], limit: int) -> list[Line]:
+def take_newest(lines: Iterable[LogLine], limit: int) -> list[LogLine]:
     """Take as many lines as fit in a response, and return them in reverse order."""
-    found: list[Line] = []
+    found: list[LogLine] = []
     size = 0
     for line in lines:
         size += line.size
@@ -147,8 +147,8 @@ def take_newest(lines: Iterable[Line], limit: int) -> list[Line]:
     return found[::-1]
 
 
-def line_of(record: logging.LogRecord) -> Line:
-    """Convert a record to a `Line`, dropping the exception, which would keep many objects alive."""
+def line_of(record: logging.LogRecord) -> LogLine:
+    """Convert a record to a `LogLine`, dropping the exception, which would keep many objects alive."""
     event = message_of(record)
     fields: dict[str, Any] = {}
     left = limits.LOG_TEXT_MAX
@@ -158,7 +158,7 @@ def line_of(record: logging.LogRecord) -> Line:
         if left < 0:
             break
         fields[safe_str(key)] = short
-    return Line(
+    return LogLine(
         record.created,
         record.levelname.lower(),
         safe_str(record.name),
@@ -169,7 +169,7 @@ def line_of(record: logging.LogRecord) -> Line:
     )
 
 
-def format_line(line: Line, *, as_json: bool) -> str:
+def format_line(line: LogLine, *, as_json: bool) -> str:
     """Format a line from any node as that node's own outputs do, and add the node's name."""
     name = line.logger if as_json else f"{line.node} {line.logger}"
     event: Any = StructuredMessage(line.text, line.fields)

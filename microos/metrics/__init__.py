@@ -27,35 +27,35 @@ if TYPE_CHECKING:
         HistogramSeries,
         Timer,
     )
-    from microos._telemetry.metric_registry import Family, Registry, Sample
+    from microos._telemetry.metric_registry import MetricFamily, Registry, Sample
     from microos.metrics._history import History
-    from microos.metrics._metrics import EndpointCalls, Metrics, ServiceCalls, Total
+    from microos.metrics._metrics import ClusterMetric, EndpointCalls, Metrics, ServiceCalls
     from microos.metrics._otlp import OtlpExporter
-    from microos.metrics._statsd import Dialect, StatsdExporter
-    from microos.metrics._traffic import Report, Reports
+    from microos.metrics._statsd import StatsdDialect, StatsdExporter
+    from microos.metrics._traffic import NodeTraffic, TrafficHistory
 
 __all__ = [
+    "ClusterMetric",
     "Counter",
     "CounterSeries",
-    "Dialect",
     "Distribution",
     "EndpointCalls",
-    "Family",
     "Gauge",
     "GaugeSeries",
     "Histogram",
     "HistogramSeries",
     "History",
+    "MetricFamily",
     "Metrics",
+    "NodeTraffic",
     "OtlpExporter",
     "Registry",
-    "Report",
-    "Reports",
     "Sample",
     "ServiceCalls",
+    "StatsdDialect",
     "StatsdExporter",
     "Timer",
-    "Total",
+    "TrafficHistory",
     "registry",
 ]
 

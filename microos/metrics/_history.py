@@ -30,14 +30,14 @@ from microos.metrics._traffic import (
     SAMPLE_INTERVAL,
     CallStatistics,
     HistoryPoint,
-    Report,
-    Reports,
+    NodeTraffic,
+    TrafficHistory,
     decode_point,
     service_of,
 )
 
 HISTORY = "microos.history"
-"""The internal endpoint that responds to a `HistoryQuery` with a `Report`."""
+"""The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
 
 NAMES_MAX = 200
 """The number of called endpoints that are tracked individually. The rest are aggregated."""
@@ -136,7 +136,7 @@ class History(Handle):
 
     async def read(
         self, period: int = 300, *, is_live: bool = False, timeout: float = 0.8
-    ) -> Reports:
+    ) -> TrafficHistory:
         """Return the recent history of every node.
 
         Cancelling the call has no side effects.
@@ -154,8 +154,8 @@ class History(Handle):
         if period not in PERIODS:
             raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
         query = encode(HistoryQuery(period, is_live))
-        reports, missing = await call_all(self._kernel, HISTORY, query, Report, timeout)
-        return Reports(self._clock.wall(), self._clock.now(), reports, missing)
+        reports, missing = await call_all(self._kernel, HISTORY, query, NodeTraffic, timeout)
+        return TrafficHistory(self._clock.wall(), self._clock.now(), reports, missing)
 
     async def _run(self) -> None:
         self._cpu = cpu_time()
@@ -196,7 +196,7 @@ class History(Handle):
             raise RejectedError(f"expected a period in {PERIODS}, got {query.period}")
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
-        report = Report(
+        report = NodeTraffic(
             version=microos_version(),
             uptime=self._clock.now() - self._started,
             memory=memory(),

@@ -25,7 +25,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._telemetry import process_metrics
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric import Histogram
-from microos._telemetry.metric_registry import Family, Sample
+from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import UnavailableError
@@ -45,16 +45,16 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
     name: str
     process: BootId
     """The reporting node's boot ID."""
-    family: Family | None
+    family: MetricFamily | None
     """The node's own values, or None if it doesn't have this metric."""
-    ended: dict[BootId, Family] = {}
+    ended: dict[BootId, MetricFamily] = {}
     """For a counter, the last known values from processes that have exited."""
 
 
 _decode_report: Decoder[MetricReport] = Decoder(MetricReport)
 
 
-class Total(msgspec.Struct, frozen=True):
+class ClusterMetric(msgspec.Struct, frozen=True):
     """One metric aggregated over all nodes, as returned by `node.metrics.cluster`.
 
     Example:
@@ -154,7 +154,7 @@ class Metrics(Handle):
         )
         kernel.tasks.on_start(self._measure_delay)
         self._kernel = kernel
-        self._counters: dict[str, dict[BootId, Family]] = {}
+        self._counters: dict[str, dict[BootId, MetricFamily]] = {}
         """The last known counter values, keyed by metric name and then by boot ID."""
         kernel.calls.serve(METRICS, self._handle_request)
         kernel.shutdown.on_leave(self._send_final_values)
@@ -166,14 +166,14 @@ class Metrics(Handle):
             await self._clock.sleep_until(due)
             self._delay.observe(max(0.0, self._clock.now() - due))
 
-    def collect(self) -> list[Family]:
+    def collect(self) -> list[MetricFamily]:
         """Return a snapshot of this node's built-in metrics.
 
         For all metrics of the process, including your own, use `microos.metrics.registry`.
         """
         return self._registry.collect()
 
-    async def cluster(self, name: str, *, timeout: float = 1.0, **labels: str) -> Total:
+    async def cluster(self, name: str, *, timeout: float = 1.0, **labels: str) -> ClusterMetric:
         """Query all nodes for a metric and return the aggregate.
 
         If a process runs several nodes, its application metrics are counted once per node.
@@ -216,7 +216,7 @@ class Metrics(Handle):
                     value += sample.value.count
                 else:
                     value += sample.value
-        return Total(name, value, distribution, missing)
+        return ClusterMetric(name, value, distribution, missing)
 
     async def calls(self, service: str, *, timeout: float = 1.0) -> ServiceCalls:
         """Return statistics for the calls that all nodes have made to a service.
@@ -243,7 +243,9 @@ class Metrics(Handle):
                     _distribution_for_outcome(found, outcome).merge(sample.value)
         return ServiceCalls(dict(sorted(endpoints.items())), missing)
 
-    async def _exchange(self, name: str, timeout: float) -> tuple[list[Family], tuple[str, ...]]:
+    async def _exchange(
+        self, name: str, timeout: float
+    ) -> tuple[list[MetricFamily], tuple[str, ...]]:
         """Exchange reports about a metric with all nodes.
 
         Returns:
@@ -299,7 +301,7 @@ class Metrics(Handle):
             if process not in counters or _sum(counters[process]) < _sum(family):
                 counters[process] = family
 
-    def _node_metrics(self) -> Iterator[Family]:
+    def _node_metrics(self) -> Iterator[MetricFamily]:
         """Yield the node's statistics as metrics."""
         found = self._statistics()
         for name, help, value in (
@@ -341,14 +343,14 @@ def _distribution_for_outcome(calls: EndpointCalls, outcome: str) -> Distributio
     return calls.dropped if was_dropped else calls.error
 
 
-def _sum(counter: Family) -> float:
+def _sum(counter: MetricFamily) -> float:
     return sum(sample.value for sample in counter.samples if isinstance(sample.value, float))
 
 
-def _gauge(name: str, help: str, samples: list[Sample], *labels: str) -> Family:
-    return Family(f"microos_{name}", "gauge", help, labels, samples)
+def _gauge(name: str, help: str, samples: list[Sample], *labels: str) -> MetricFamily:
+    return MetricFamily(f"microos_{name}", "gauge", help, labels, samples)
 
 
-def _counter(name: str, help: str, values: Iterable[tuple[str, int]], label: str) -> Family:
+def _counter(name: str, help: str, values: Iterable[tuple[str, int]], label: str) -> MetricFamily:
     samples = [Sample((each,), float(value)) for each, value in values]
-    return Family(f"microos_{name}", "counter", help, (label,), samples)
+    return MetricFamily(f"microos_{name}", "counter", help, (label,), samples)

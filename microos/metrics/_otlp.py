@@ -17,7 +17,7 @@ from microos._base.extras import missing_extra
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.identity import identity
 from microos._telemetry.metric import START_TIME_NS
-from microos._telemetry.metric_registry import Family, Registry, registry
+from microos._telemetry.metric_registry import MetricFamily, Registry, registry
 from microos.metrics._sender import PeriodicExporter
 
 try:
@@ -79,7 +79,7 @@ class OtlpExporter(PeriodicExporter):
         """The start time in nanoseconds and the last exported value of each series."""
         self._sent_at = START_TIME_NS
 
-    def _send(self, families: list[Family]) -> None:
+    def _send(self, families: list[MetricFamily]) -> None:
         """Export the current totals. The OTLP exporter does its own retries and error logging."""
         now = time.time_ns()
         metrics = [self._metric(family, now) for family in families if family.samples]
@@ -95,10 +95,10 @@ class OtlpExporter(PeriodicExporter):
         exporter.export(otel.MetricsData([otel.ResourceMetrics(resource, [data], "")]))
         exporter.shutdown()
 
-    def _skip(self, families: list[Family]) -> None:
+    def _skip(self, families: list[MetricFamily]) -> None:
         """Do nothing, because cumulative totals include what was counted before the fork."""
 
-    def _metric(self, family: Family, now: int) -> otel.Metric:
+    def _metric(self, family: MetricFamily, now: int) -> otel.Metric:
         points: list[Any] = []
         for labels, value in family.samples:
             attributes = dict(zip(family.label_names, labels, strict=True))

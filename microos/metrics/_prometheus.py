@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.metric_registry import Family
+from microos._telemetry.metric_registry import MetricFamily
 
 PLAIN = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -24,14 +24,14 @@ def accepted_type(accept: str) -> str:
     return OPENMETRICS if "application/openmetrics-text" in accept else PLAIN
 
 
-def render_metrics(families: Iterable[Family], content_type: str = PLAIN) -> str:
+def render_metrics(families: Iterable[MetricFamily], content_type: str = PLAIN) -> str:
     """Render metrics in the format that `content_type` selects."""
     is_open = content_type == OPENMETRICS
     lines = [line for family in families for line in _lines(family, is_open)]
     return "\n".join([*lines, *(["# EOF"] if is_open else []), ""])
 
 
-def _lines(family: Family, is_open: bool) -> Iterator[str]:
+def _lines(family: MetricFamily, is_open: bool) -> Iterator[str]:
     name = series = family.name
     if family.kind == "counter":
         series += "_total"

@@ -6,7 +6,7 @@ import logging
 from typing import Self
 
 from microos._telemetry.background_sender import PeriodicSender, flush
-from microos._telemetry.metric_registry import Family, Registry
+from microos._telemetry.metric_registry import MetricFamily, Registry
 
 _logger = logging.getLogger("microos.metrics")
 
@@ -24,11 +24,11 @@ class PeriodicExporter:
         self._interval = interval
         self._registry = registry
 
-    def _send(self, families: list[Family]) -> None:
+    def _send(self, families: list[MetricFamily]) -> None:
         """Export the metrics. Any exception counts as a failed export."""
         raise NotImplementedError
 
-    def _skip(self, families: list[Family]) -> None:
+    def _skip(self, families: list[MetricFamily]) -> None:
         """Exclude these values from a forked child's exports, since the parent sends them."""
         raise NotImplementedError
 

@@ -23,13 +23,13 @@ from typing import Literal
 
 from microos._base.types import Address, parse_address
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.metric_registry import Family, Registry, registry
+from microos._telemetry.metric_registry import MetricFamily, Registry, registry
 from microos.metrics._sender import PeriodicExporter
 
 Key = tuple[str, tuple[str, ...]]
 """Identifies a series by metric name and label values."""
 
-Dialect = Literal["statsd", "dogstatsd", "telegraf"]
+StatsdDialect = Literal["statsd", "dogstatsd", "telegraf"]
 """The StatsD protocol variant, which determines how labels are encoded."""
 
 
@@ -55,7 +55,7 @@ _UNSAFE = {
 class StatsdEncoder:
     """Encodes metrics for one daemon, tracking what it has received in order to send deltas."""
 
-    def __init__(self, dialect: Dialect, prefix: str) -> None:
+    def __init__(self, dialect: StatsdDialect, prefix: str) -> None:
         self._dialect = dialect
         self._prefix = prefix and f"{prefix}."
         self._counters: dict[Key, float] = {}
@@ -69,7 +69,7 @@ class StatsdEncoder:
         """Mark the last `lines` as delivered, so that their deltas aren't sent again."""
         self._counters, self._histograms = self._new_counters, self._new_histograms
 
-    def lines(self, families: Iterable[Family]) -> Iterator[str]:
+    def lines(self, families: Iterable[MetricFamily]) -> Iterator[str]:
         """Yield lines for all gauges, and for the counters and histograms that have changed."""
         self._new_counters, self._new_histograms = {}, {}
         for family in families:
@@ -86,7 +86,7 @@ class StatsdEncoder:
                         yield f"{name}:0|g{tags}"  # A negative value would be read as a decrement.
                     yield f"{name}:{_format_number(sample.value)}|g{tags}"
 
-    def _name_of(self, family: Family, labels: tuple[str, ...]) -> tuple[str, str]:
+    def _name_of(self, family: MetricFamily, labels: tuple[str, ...]) -> tuple[str, str]:
         """Return a series' name and the tag suffix for its lines."""
         unsafe = _UNSAFE[self._dialect]
         pairs = [
@@ -185,7 +185,7 @@ class StatsdExporter(PeriodicExporter):
         self,
         address: str,
         *,
-        dialect: Dialect = "statsd",
+        dialect: StatsdDialect = "statsd",
         prefix: str = "",
         interval: float = 5.0,
         registry: Registry = registry,
@@ -197,7 +197,7 @@ class StatsdExporter(PeriodicExporter):
         key = (registry, address, dialect, prefix)
         self._encoder = _encoders.setdefault(key, StatsdEncoder(dialect, prefix))
 
-    def _send(self, families: list[Family]) -> None:
+    def _send(self, families: list[MetricFamily]) -> None:
         """Send the gauges, and the deltas since the last export."""
         host, port = self._address.host, self._address.port
         family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
@@ -211,7 +211,7 @@ class StatsdExporter(PeriodicExporter):
                 raise OSError(error_code, os.strerror(error_code))
         self._encoder.mark_sent()
 
-    def _skip(self, families: list[Family]) -> None:
+    def _skip(self, families: list[MetricFamily]) -> None:
         """Mark these values as sent without sending them."""
         for _ in self._encoder.lines(families):
             pass

@@ -75,7 +75,7 @@ class HistoryPoint(msgspec.Struct, array_like=True):
 decode_point: Decoder[HistoryPoint] = Decoder(HistoryPoint)
 
 
-class Report(msgspec.Struct, frozen=True):
+class NodeTraffic(msgspec.Struct, frozen=True):
     """One node's contribution to the result of `node.history.read`.
 
     Example:
@@ -98,7 +98,7 @@ class Report(msgspec.Struct, frozen=True):
     """Pairs of Unix start time and encoded data point. The newest may cover shorter intervals."""
 
 
-class Reports(msgspec.Struct, frozen=True):
+class TrafficHistory(msgspec.Struct, frozen=True):
     """The result of `node.history.read`.
 
     Example:
@@ -111,7 +111,7 @@ class Reports(msgspec.Struct, frozen=True):
     """When the reports were collected, as Unix time on the requesting node's clock."""
     clock: float
     """The same instant on that node's monotonic clock, for comparison with a member's `since`."""
-    nodes: dict[str, Report]
+    nodes: dict[str, NodeTraffic]
     """Each node's report, keyed by node name."""
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time."""
@@ -174,7 +174,7 @@ class ClusterTraffic:
         RemoteProtocolError: If a report can't be decoded.
     """
 
-    def __init__(self, reports: Reports, period: int, *, is_live: bool = False) -> None:
+    def __init__(self, reports: TrafficHistory, period: int, *, is_live: bool = False) -> None:
         length = period / POINTS
         last = int((reports.time - (0.0 if is_live else SAMPLE_INTERVAL)) // length)
         first = last - (1 if is_live else POINTS - 1)

@@ -9,31 +9,31 @@ if TYPE_CHECKING:
     from microos._cluster.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
     from microos.monitor._monitor import (
+        ClusterChecks,
+        ClusterDenials,
+        ClusterUsage,
         Denial,
-        FoundChecks,
-        FoundDenials,
-        FoundUsage,
         HandlerUsage,
         Monitor,
         NodeHealth,
+        ResourceUsage,
         ServiceHealth,
-        Usage,
     )
 
 __all__ = [
     "CheckResult",
+    "ClusterChecks",
+    "ClusterDenials",
+    "ClusterUsage",
     "Denial",
-    "FoundChecks",
-    "FoundDenials",
-    "FoundUsage",
     "HandlerUsage",
     "Health",
     "Monitor",
     "NodeHealth",
     "NodeStatistics",
     "QueueStatistics",
+    "ResourceUsage",
     "ServiceHealth",
-    "Usage",
 ]
 
 export_lazily(globals())

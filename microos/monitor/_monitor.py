@@ -22,7 +22,7 @@ from microos._cluster.membership.health import HEALTH, Health, health_of
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.metric_registry import Family
+from microos._telemetry.metric_registry import MetricFamily
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import decode_record, is_internal
@@ -34,7 +34,7 @@ CHECKS = "microos.checks"
 """The internal endpoint that returns a node's `CheckResult` list."""
 
 USAGE = "microos.usage"
-"""The internal endpoint that returns a node's `Usage`."""
+"""The internal endpoint that returns a node's `ResourceUsage`."""
 
 DENIALS = "microos.denials"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
@@ -47,7 +47,7 @@ GRACE_PERIODS = 10
 """Extra probe periods to allow for other probes and for packet loss."""
 
 
-class FoundChecks(msgspec.Struct, frozen=True):
+class ClusterChecks(msgspec.Struct, frozen=True):
     """The result of `node.monitor.checks`.
 
     Example:
@@ -139,7 +139,7 @@ class HandlerUsage(msgspec.Struct, frozen=True):
     """The 95th percentile of the duration, in seconds."""
 
 
-class Usage(msgspec.Struct, frozen=True):
+class ResourceUsage(msgspec.Struct, frozen=True):
     """The resource usage of a node's process. Values that the platform doesn't provide are 0.
 
     Example:
@@ -180,7 +180,7 @@ class Usage(msgspec.Struct, frozen=True):
     """The names of members that other nodes can reach, but from which this one receives nothing."""
 
 
-class FoundUsage(msgspec.Struct, frozen=True):
+class ClusterUsage(msgspec.Struct, frozen=True):
     """The result of `node.monitor.statistics`.
 
     Example:
@@ -189,7 +189,7 @@ class FoundUsage(msgspec.Struct, frozen=True):
         (1, ())
     """
 
-    nodes: list[Usage]
+    nodes: list[ResourceUsage]
     """The usage of each node, sorted by node name."""
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time."""
@@ -209,7 +209,7 @@ class Denial(AccessDenied, frozen=True):
     """When it last occurred, as Unix time."""
 
 
-class FoundDenials(msgspec.Struct, frozen=True):
+class ClusterDenials(msgspec.Struct, frozen=True):
     """The result of `node.monitor.denials`.
 
     Example:
@@ -285,7 +285,7 @@ class Monitor(Handle):
         found = [_node_health(m, started) for m in listed_members(self._kernel.members.all())]
         return tuple(sorted(found, key=lambda node: (node.name, node.node)))
 
-    async def checks(self, *, service: str = "", timeout: float = 1.0) -> FoundChecks:
+    async def checks(self, *, service: str = "", timeout: float = 1.0) -> ClusterChecks:
         """Return the latest health check results from all nodes.
 
         Args:
@@ -307,20 +307,20 @@ class Monitor(Handle):
             if service in ("", result.service)
         ]
         checks.sort(key=lambda result: (result.service, result.name, result.node))
-        return FoundChecks(checks, missing)
+        return ClusterChecks(checks, missing)
 
-    async def statistics(self, *, timeout: float = 1.0) -> FoundUsage:
+    async def statistics(self, *, timeout: float = 1.0) -> ClusterUsage:
         """Return the resource usage and handler statistics of all nodes.
 
         Args:
             timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
                 to 1.
         """
-        responses, missing = await call_all(self._kernel, USAGE, b"", Usage, timeout)
+        responses, missing = await call_all(self._kernel, USAGE, b"", ResourceUsage, timeout)
         nodes = [msgspec.structs.replace(responses[name], node=name) for name in sorted(responses)]
-        return FoundUsage(nodes, missing)
+        return ClusterUsage(nodes, missing)
 
-    async def denials(self, *, timeout: float = 1.0) -> FoundDenials:
+    async def denials(self, *, timeout: float = 1.0) -> ClusterDenials:
         """Return the requests that nodes have denied, or would deny if the policy were enforced.
 
         Args:
@@ -340,7 +340,7 @@ class Monitor(Handle):
             Denial(**msgspec.structs.asdict(denied), count=count, last=times[denied])
             for denied, count in counts.most_common(limits.DENIAL_KINDS_MAX)
         ]
-        return FoundDenials(denials, missing)
+        return ClusterDenials(denials, missing)
 
     def _readiness(self) -> Readiness:
         """Return whether this node should receive traffic, along with its check results.
@@ -427,7 +427,7 @@ def services_of(member: GossipMember) -> dict[str, str]:
     return {each.name: health.of(each.name) for each in records if not is_internal(each.name)}
 
 
-def _usage(node: str, families: dict[str, Family]) -> Usage:
+def _usage(node: str, families: dict[str, MetricFamily]) -> ResourceUsage:
     def value(name: str) -> float:
         found = families[name].samples[0].value if name in families else 0.0
         assert isinstance(found, float)
@@ -435,7 +435,7 @@ def _usage(node: str, families: dict[str, Family]) -> Usage:
 
     delay = families["microos_loop_delay_seconds"].samples[0].value
     assert isinstance(delay, Distribution)
-    return Usage(
+    return ResourceUsage(
         node=node,
         cpu=value("process_cpu_seconds"),
         memory=int(value("process_resident_memory_bytes")),
@@ -448,7 +448,7 @@ def _usage(node: str, families: dict[str, Family]) -> Usage:
     )
 
 
-def _handlers(durations: Family) -> Iterator[HandlerUsage]:
+def _handlers(durations: MetricFamily) -> Iterator[HandlerUsage]:
     """Yield the statistics for each endpoint.
 
     Args:

@@ -5,18 +5,17 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos.router._choice import Choice
-    from microos.router._explain import Ranked
+    from microos.router._choice import SelectedInstance
+    from microos.router._explain import RankedInstance
     from microos.router._middleware import OutgoingCall, Proceed, compose, middleware
     from microos.router._policy import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
     from microos.router._router import Router
-    from microos.router._routes import Routes, Splits
+    from microos.router._routes import Routes, TrafficSplits
     from microos.router._selection import Fallback
     from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 
 __all__ = [
     "Breaker",
-    "Choice",
     "EndpointStatistics",
     "Fallback",
     "InstanceStatistics",
@@ -25,13 +24,14 @@ __all__ = [
     "Policy",
     "Proceed",
     "Random",
-    "Ranked",
+    "RankedInstance",
     "Retry",
     "RoundRobin",
     "Router",
     "RouterStatistics",
     "Routes",
-    "Splits",
+    "SelectedInstance",
+    "TrafficSplits",
     "compose",
     "middleware",
 ]

@@ -29,7 +29,7 @@ from microos.router._view import EndpointView, RoutedAttempt
 from microos.rpc.messages import LoadReport
 
 
-class Choice:
+class SelectedInstance:
     """The instance chosen for one request, as returned by `Router.select`.
 
     Send the request inside a `with` block, which yields the `Instance`. The router records how long
@@ -50,7 +50,7 @@ class Choice:
         endpoint: EndpointView,
         candidate: Candidate,
         clock: Clock,
-        earlier: tuple[Choice, ...] = (),
+        earlier: tuple[SelectedInstance, ...] = (),
     ) -> None:
         """Not part of the public API; use `Router.select`.
 

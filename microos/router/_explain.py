@@ -16,7 +16,7 @@ SLOW_THRESHOLD = 1.5
 """An instance is reported as slow if its calls take at least this multiple of the average."""
 
 
-class Ranked(msgspec.Struct, frozen=True):
+class RankedInstance(msgspec.Struct, frozen=True):
     """One entry in the ranking that `Router.explain` returns.
 
     Example:
@@ -45,7 +45,7 @@ class RankedCandidate(NamedTuple):
     """A candidate together with its public ranking entry."""
 
     candidate: Candidate
-    ranked: Ranked
+    ranked: RankedInstance
 
 
 def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
@@ -65,7 +65,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
         slowness = candidate.current_slowness(now)
         if slowness >= SLOW_THRESHOLD:
             reasons.append(f"calls take {slowness:.1f} times as long as average")
-        ranked = Ranked(
+        ranked = RankedInstance(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
         entries.append((-order, score, candidate.node_id, RankedCandidate(candidate, ranked)))

@@ -25,8 +25,8 @@ from microos.discovery._discovery import Discovery
 from microos.errors import LimitError, UnavailableError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher
-from microos.router._choice import Choice
-from microos.router._explain import Ranked, rank
+from microos.router._choice import SelectedInstance
+from microos.router._explain import RankedInstance, rank
 from microos.router._middleware import CallMiddleware, EndpointContract
 from microos.router._policy import Policy
 from microos.router._reports import FailureReports
@@ -153,8 +153,8 @@ class Router(Handle):
         return self._caller.call(contract, arguments, timeout, key, only, streams)
 
     def select(
-        self, service: str, *, key: str | None = None, after: Choice | None = None
-    ) -> Choice:
+        self, service: str, *, key: str | None = None, after: SelectedInstance | None = None
+    ) -> SelectedInstance:
         """Choose an instance for a request that you send yourself, for example over HTTP.
 
         Use the result as a context manager around the request. The block's duration and any
@@ -165,11 +165,11 @@ class Router(Handle):
             service: The service name.
             key: An optional affinity key. Requests with the same key go to the same instance while
                 it is usable.
-            after: To retry a request, pass the `Choice` that failed. Another instance is chosen if
+            after: To retry a request, pass the `SelectedInstance` that failed. Another instance is chosen if
                 there is one, and the retry is charged to the service's retry budget.
 
         Returns:
-            A `Choice`, whose `instances` attribute also lists the alternatives, best first.
+            A `SelectedInstance`, whose `instances` attribute also lists the alternatives, best first.
 
         Raises:
             NoMemberError: If the service has no known instance.
@@ -203,9 +203,9 @@ class Router(Handle):
         only = endpoint.view.select(None, key, {}, self._random)
         best = endpoint.choose(now, key=key, only=only, tried=tried, declined={})
         assert best is not None  # It can only be None if instances have declined.
-        return Choice(endpoint, best, self._clock, earlier)
+        return SelectedInstance(endpoint, best, self._clock, earlier)
 
-    def explain(self, endpoint: str) -> tuple[Ranked, ...]:
+    def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:
         """Return an endpoint's instances, best first, with the reasons for their ranking.
 
         Args:

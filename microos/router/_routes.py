@@ -51,7 +51,7 @@ CALLS_MIN = 20
 DIFFERENCE_MIN = 0.05
 DEVIATIONS_MIN = 3.0
 
-Splits = dict[str, dict[str, float]]
+TrafficSplits = dict[str, dict[str, float]]
 """Traffic shares, keyed by service name (with any conditions) and then by version or label."""
 
 
@@ -89,11 +89,11 @@ class Routes(Handle):
         self._clock = kernel.runtime.clock
         self._router = router
         self._config = config
-        self._value = config.value(DOCUMENT, Splits, namespace=NAMESPACE)
+        self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
         kernel.calls.serve(OUTCOMES_ENDPOINT, self._serve_outcomes)
         kernel.tasks.on_start(self._run)
 
-    def all(self) -> Splits:
+    def all(self) -> TrafficSplits:
         """Return all splits as `{service: {version or label: share}}`, from local state."""
         return _parse_splits(self._config.get(DOCUMENT, namespace=NAMESPACE))
 
@@ -141,7 +141,7 @@ class Routes(Handle):
                 f"got {new_shares}"
             )
 
-        def change(splits: Splits) -> Splits:
+        def change(splits: TrafficSplits) -> TrafficSplits:
             others = {name: split for name, split in splits.items() if name != service}
             return {**others, service: new_shares} if new_shares else others
 
@@ -194,7 +194,7 @@ class Routes(Handle):
     ) -> None:
         reduced = {**shares, version: 0.0}
 
-        def change(splits: Splits) -> Splits:
+        def change(splits: TrafficSplits) -> TrafficSplits:
             # If the split has changed in the meantime, leave it to the next analysis.
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
@@ -229,9 +229,9 @@ def _sum(all_outcomes: Iterable[SplitOutcomes]) -> SplitOutcomes:
     return total
 
 
-def _parse_splits(value: Any) -> Splits:
+def _parse_splits(value: Any) -> TrafficSplits:
     """Parse the splits from a config value, which anyone may have written."""
     try:
-        return msgspec.convert(value or {}, Splits)
+        return msgspec.convert(value or {}, TrafficSplits)
     except msgspec.ValidationError:
         return {}

@@ -33,7 +33,7 @@ from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.types import Address
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.event._record import Event
-from microos.event._topic import ATTEMPTS, DurableSubscription, Start, check_patterns
+from microos.event._topic import ATTEMPTS, DurableSubscription, StartPosition, check_patterns
 from microos.monitor._checks import HealthCheck
 from microos.service._endpoint import Endpoint
 from microos.service._protection import RateLimit
@@ -322,7 +322,7 @@ class Service:
         durable: bool = False,
         attempts: int = ATTEMPTS,
         ordered: bool = True,
-        start: Start | None = None,
+        start: StartPosition | None = None,
     ) -> Callable[[M], M]:
         """Return a decorator that subscribes a handler to topics, as in `@service.on("order.*")`.
 

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from microos.testing._daemons import Process, Processes, eventually, free_port, processes
     from microos.testing._loopback import nodes
     from microos.testing._sim.cluster import Cluster
-    from microos.testing._sim.network import Breakage
+    from microos.testing._sim.network import LinkFault
     from microos.testing._simulated import cluster
 
 __all__ = [
-    "Breakage",
     "Cluster",
+    "LinkFault",
     "Process",
     "Processes",
     "cluster",

@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from microos._telemetry.span import Span, SpanEvent
     from microos._telemetry.span_recorder import OpenSpan, headers, span
     from microos.trace._otel import bridge_opentelemetry
-    from microos.trace._traces import FoundTraces, Trace, Traces, TraceSummary
+    from microos.trace._traces import Trace, Traces, TraceSearchResult, TraceSummary
     from microos.trace._tree import SpanRow, span_tree
     from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 
 __all__ = [
     "AsgiTracingMiddleware",
-    "FoundTraces",
     "OpenSpan",
     "Span",
     "SpanEvent",
     "SpanRow",
     "Trace",
+    "TraceSearchResult",
     "TraceSummary",
     "Traces",
     "WsgiTracingMiddleware",

@@ -132,7 +132,7 @@ class Trace(msgspec.Struct, frozen=True):
     """The names of the nodes that didn't respond in time, and may hold more spans."""
 
 
-class FoundTraces(msgspec.Struct, frozen=True):
+class TraceSearchResult(msgspec.Struct, frozen=True):
     """The result of `node.trace.search`.
 
     Example:
@@ -273,7 +273,7 @@ class Traces(Handle):
         until: float = float("inf"),
         limit: int = 10,
         timeout: float = 1.0,
-    ) -> FoundTraces:
+    ) -> TraceSearchResult:
         """Return the most recent matching traces, whether they are stored or only in memory.
 
         The filters are combined, and each is disabled by default.
@@ -305,7 +305,7 @@ class Traces(Handle):
             if (trace.spans, -trace.time) >= (known.spans, -known.time):
                 found[trace.id] = trace
         newest = sorted(found.values(), key=lambda trace: trace.time, reverse=True)
-        return FoundTraces(newest[:limit], missing)
+        return TraceSearchResult(newest[:limit], missing)
 
     async def delete(self, id: str, *, timeout: float = 5.0) -> None:
         """Delete a trace from the KV store and from the memory of every node.

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import microos
-from microos.testing._sim.network import BREAKAGES, Breakage
+from microos.testing._sim.network import BREAKAGES, LinkFault
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -59,7 +59,7 @@ def cases() -> list[object]:
 
 
 @pytest.mark.parametrize(("role", "peer", "how"), cases())
-def test_leases_and_conditional_writes_survive(role: str, peer: str, how: Breakage) -> None:
+def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFault) -> None:
     counted: Counter[str] = Counter()
 
     async def count(node: microos.Node, key: str) -> None:
@@ -97,7 +97,7 @@ def test_leases_and_conditional_writes_survive(role: str, peer: str, how: Breaka
 
 
 @pytest.mark.parametrize("how", ["drop", "reset"])
-def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: Breakage) -> None:
+def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: LinkFault) -> None:
     service = microos.Service("mail")
     handled: list[int] = []
 

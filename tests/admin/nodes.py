@@ -38,9 +38,9 @@ from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
-from microos.config._secrets import Secrets
+from microos.config._secrets import SecretsMode
 from microos.config._value import ConfigErrorDetail
-from microos.discovery._discovery import Change, Heartbeat, Instance, changes_between
+from microos.discovery._discovery import Heartbeat, Instance, InstanceChange, changes_between
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -53,9 +53,9 @@ from microos.event._transient import Message
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._bucket import ConsistencyLevel, Item
 from microos.kv._kv import KvStatistics
-from microos.log._logs import FoundLines
+from microos.log._logs import LogQueryResult
 from microos.monitor._checks import CheckResult
-from microos.monitor._monitor import FoundChecks, Readiness, ServiceHealth
+from microos.monitor._monitor import ClusterChecks, Readiness, ServiceHealth
 from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector
@@ -85,7 +85,9 @@ class FakeDiscovery:
     def heartbeats(self, *, limit: int) -> list[Heartbeat]:
         return [Heartbeat("b" * 32, "b", "dead", 0.0)]
 
-    def history(self, service: str, *, after: float, limit: int, offset: int) -> list[Change]:
+    def history(
+        self, service: str, *, after: float, limit: int, offset: int
+    ) -> list[InstanceChange]:
         return list(changes_between((), self.instances(service or "orders"), 7.0))
 
 
@@ -97,10 +99,10 @@ class FakeConfig:
         self.quorum = True
         self._watches = WatchRegistry()
 
-    def read(self, path: str, *, secrets: Secrets = "decrypted") -> ConfigItem:
+    def read(self, path: str, *, secrets: SecretsMode = "decrypted") -> ConfigItem:
         return self.states.get(path, ConfigItem(None, 0, 0))
 
-    async def read_latest(self, path: str, *, secrets: Secrets, timeout: float) -> ConfigItem:
+    async def read_latest(self, path: str, *, secrets: SecretsMode, timeout: float) -> ConfigItem:
         await self._ask(timeout)
         return self.read(path)
 
@@ -142,7 +144,7 @@ class FakeConfig:
     ) -> int:
         return await self.set(path, None, if_version=if_version, timeout=timeout)
 
-    def watch(self, path: str, *, secrets: Secrets) -> Watch[ConfigItem]:
+    def watch(self, path: str, *, secrets: SecretsMode) -> Watch[ConfigItem]:
         return self._watches.watch("", lambda: self.read(path))
 
     async def _ask(self, timeout: float) -> None:
@@ -255,14 +257,14 @@ class FakeMonitor:
             "stock", "critical", 0, 0, 1
         )
 
-    async def checks(self, *, service: str, timeout: float) -> FoundChecks:
+    async def checks(self, *, service: str, timeout: float) -> ClusterChecks:
         if service == "shpo":
             raise ValueError("no node runs the service 'shpo'")
         checks = [
             CheckResult("orders", "disk", "a", "passing"),
             CheckResult("stock", "database", "a", "critical", "no \x1b[31m connection", 1.5, 0.25),
         ]
-        return FoundChecks([each for each in checks if service in ("", each.service)], ("b",))
+        return ClusterChecks([each for each in checks if service in ("", each.service)], ("b",))
 
 
 class FakeLease:
@@ -324,8 +326,8 @@ class FakeSync:
 
 
 class FakeLogs:
-    async def read(self, **query: object) -> FoundLines:
-        return FoundLines([], ())
+    async def read(self, **query: object) -> LogQueryResult:
+        return LogQueryResult([], ())
 
 
 class FakeNode:

@@ -22,15 +22,15 @@ from microos._admin.doctor import (
 from microos._cluster.membership.ring_membership import RingAdvert
 from microos.event._events import GroupInfo
 from microos.kv._durable import DurableUsage
-from microos.log._recent import Line, recent
-from microos.monitor._monitor import ServiceHealth, Usage
+from microos.log._recent import LogLine, recent
+from microos.monitor._monitor import ResourceUsage, ServiceHealth
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.acceptance.test_kv import ready
 from tests.admin.nodes import FakeNode
 from tests.sim.scenario import Cluster, run_cluster
 
 GIB = float(1 << 30)
-USAGE = Usage(
+USAGE = ResourceUsage(
     "", 1.0, 1, 1, 50, 0.0, 0.0, [], files_max=1024, disk_free=9 * GIB, disk_size=10 * GIB
 )
 
@@ -100,7 +100,9 @@ DAMAGES: dict[str, Problem] = {
     ),
     "warning: c logged: node.threads_stuck threads=40": lambda seen: replace(
         seen,
-        logged=(Line(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}, node="c"),),
+        logged=(
+            LogLine(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}, node="c"),
+        ),
     ),
     "warning: consumer group mailer has a lag of 5000": group(lag=5000),
     "warning: consumer group mailer is failing to handle 1 event": group(failing=1),

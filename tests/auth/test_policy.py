@@ -16,8 +16,8 @@ from microos._security.access import (
     Actor,
     Authorizer,
     CompiledPolicy,
+    EnforcementMode,
     Identity,
-    Mode,
     Rule,
     acting_as,
     actor,
@@ -92,7 +92,7 @@ def test_rules_decide_as_listed(
 
 
 def denial(
-    mode: Mode,
+    mode: EnforcementMode,
     rules: tuple[Rule, ...],
     resource: str,
     identity: Identity | None,
@@ -117,7 +117,9 @@ def denial(
 
 
 @pytest.mark.parametrize("mode", ["off", "permissive", "enforce"])
-def test_a_declared_scope_is_needed_in_every_mode_and_rules_only_restrict_it(mode: Mode) -> None:
+def test_a_declared_scope_is_needed_in_every_mode_and_rules_only_restrict_it(
+    mode: EnforcementMode,
+) -> None:
     allowed, denied = (allow("orders.*"),), (deny("orders.*"),)
 
     assert denial(mode, allowed, "orders.create", ANN, scope="write") == OK

@@ -25,7 +25,7 @@ from microos._cli.derived import LOCAL_COMMANDS
 from microos._cli.groups import summary_of
 from microos._cli.target import CommandTarget, Duration
 from microos._cli.top import format_tables
-from microos.log._recent import Line
+from microos.log._recent import LogLine
 from tests.cli import terminal
 
 
@@ -348,7 +348,7 @@ def test_following_logs_neither_skips_new_lines_nor_prints_older_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def line(time: int, node: str) -> dict[str, Any]:
-        return msgspec.structs.asdict(Line(time, "info", "x", f"line-{time}", {}, node=node))
+        return msgspec.structs.asdict(LogLine(time, "info", "x", f"line-{time}", {}, node=node))
 
     stored = [line(1, "b"), line(2, "a"), line(3, "a")]
 

@@ -19,8 +19,8 @@ from microos.metrics._traffic import (
     POINTS,
     CallStatistics,
     ClusterTraffic,
-    Report,
-    Reports,
+    NodeTraffic,
+    TrafficHistory,
     service_of,
 )
 from tests.acceptance.work import AGAIN, Work
@@ -69,9 +69,9 @@ class Recorded:
     def traffic(self, period: int, *, is_live: bool = False) -> ClusterTraffic:
         self.history._sample()
         points = self.history._points.read(HistoryQuery(period, is_live))
-        report = Report("1", 1e9, 0, 0, {}, points)
+        report = NodeTraffic("1", 1e9, 0, 0, {}, points)
         return ClusterTraffic(
-            Reports(self.clock.time, 0.0, {"a": report}, ()), period, is_live=is_live
+            TrafficHistory(self.clock.time, 0.0, {"a": report}, ()), period, is_live=is_live
         )
 
 

@@ -16,7 +16,13 @@ from typing import Any
 import pytest
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics._statsd import PACKET_MAX, Dialect, StatsdEncoder, StatsdExporter, packets
+from microos.metrics._statsd import (
+    PACKET_MAX,
+    StatsdDialect,
+    StatsdEncoder,
+    StatsdExporter,
+    packets,
+)
 from microos.testing import eventually
 from tests.proc.processes import free_port
 from tests.servers.programs import program
@@ -62,7 +68,7 @@ def registry() -> Registry:
     ],
 )
 def test_each_dialect_writes_its_own_lines(
-    dialect: Dialect, lines: list[str], registry: Registry
+    dialect: StatsdDialect, lines: list[str], registry: Registry
 ) -> None:
     orders = Counter("orders", "Orders placed.", ["shop", "kind"], registry=registry)
     orders.labels("berlin", "book").inc(7)

@@ -18,7 +18,7 @@ from microos._security.access import (
     ANYONE,
     COMMAND,
     Decision,
-    Mode,
+    EnforcementMode,
     check_resource,
     command_scope,
 )
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos._security.audit import AuditRecord
     from microos.auth._auth import Auth
-    from microos.monitor._monitor import Denial, FoundDenials
+    from microos.monitor._monitor import ClusterDenials, Denial
 
 GROUPS["policy"] = """Manage the authorization policy.
 
@@ -65,7 +65,7 @@ class RuleRemoved(Struct):
 
 
 class PolicyMode(Struct):
-    mode: Mode
+    mode: EnforcementMode
 
 
 class PolicyRules(PolicyMode):
@@ -193,7 +193,7 @@ async def remove(node: Node, number: Annotated[int, Meta(ge=1)], *, timeout: flo
 
 
 @operation("policy.mode", scope=ADMIN, show="mode: {mode}")
-async def set_mode(node: Node, mode: Mode, *, timeout: float) -> PolicyMode:
+async def set_mode(node: Node, mode: EnforcementMode, *, timeout: float) -> PolicyMode:
     """Set the policy mode: off, permissive or enforce.
 
     In permissive mode, requests that the policy would deny are reported but still allowed. Before
@@ -244,7 +244,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 
 
 @operation("policy.denials", scope="policy:read", show=_show_denials)
-async def denials(node: Node, *, timeout: float) -> FoundDenials:
+async def denials(node: Node, *, timeout: float) -> ClusterDenials:
     """List the requests that the policy denied or would deny.
 
     Each node counts its denials since it started. LAST is the time of the most recent one.

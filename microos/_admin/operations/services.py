@@ -29,11 +29,11 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.discovery._discovery import Change
+    from microos.discovery._discovery import InstanceChange
     from microos.discovery._record import Subscription
     from microos.monitor._checks import CheckResult
     from microos.monitor._monitor import ServiceHealth
-    from microos.router._explain import Ranked
+    from microos.router._explain import RankedInstance
 
 EndpointSchemas = dict[str, Any]
 """The JSON schemas that an application has declared, which have no fixed shape."""
@@ -139,7 +139,7 @@ async def changes(
     after: UnixTime = 0.0,
     limit: Annotated[int, Meta(ge=1, le=limits.INSTANCE_CHANGES_MAX)] = 100,
     offset: Annotated[int, Meta(ge=0)] = 0,
-) -> list[Change]:
+) -> list[InstanceChange]:
     """List recent changes to service instances, newest first."""
     return list(node.discovery.history(service, after=after, limit=limit, offset=offset))
 
@@ -264,6 +264,6 @@ async def split(
     not_found=if_empty("no instance found for endpoint {endpoint!r}"),
     show=table("node version zone score reasons"),
 )
-async def explain(node: Node, endpoint: EndpointName) -> list[Ranked]:
+async def explain(node: Node, endpoint: EndpointName) -> list[RankedInstance]:
     """List an endpoint's instances in the router's order of preference, with the reasons."""
     return list(node.router.explain(endpoint))

@@ -26,10 +26,10 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.log._logs import FoundLines
-    from microos.log._recent import Line
-    from microos.metrics._traffic import Reports
-    from microos.trace._traces import FoundTraces
+    from microos.log._logs import LogQueryResult
+    from microos.log._recent import LogLine
+    from microos.metrics._traffic import TrafficHistory
+    from microos.trace._traces import TraceSearchResult
     from microos.trace._tree import SpanRow
 
 GROUPS["log"] = "Change log levels at runtime."
@@ -80,7 +80,7 @@ async def logs(
     after: Annotated[Mapping[str, float], HIDDEN] = {},
     limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
     timeout: float,
-) -> FoundLines:
+) -> LogQueryResult:
     """Print or follow the logs of all nodes.
 
     Each process keeps its most recent log lines in memory, and this command merges them by time.
@@ -137,7 +137,7 @@ async def tail_logs(
     since: UnixTime | None = None,
     *,
     caller: AdminCaller,
-) -> AsyncIterator[Line]:
+) -> AsyncIterator[LogLine]:
     """Stream the log lines of all nodes, from now on or since a given time."""
     filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
     start = caller.clock.wall() if since is None else since
@@ -213,7 +213,7 @@ async def sum_metric(
 
 
 @operation("history", scope="node:read", command=None, binary=True)
-async def history(node: Node, *, timeout: float) -> Reports:
+async def history(node: Node, *, timeout: float) -> TrafficHistory:
     """Return the latest traffic report from every node."""
     return await node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
 
@@ -241,7 +241,7 @@ async def search_traces(
     until: Annotated[float, HIDDEN] | None = None,
     limit: Annotated[int, Meta(ge=1, le=limits.TRACE_RESULTS_MAX)] = 10,
     timeout: float,
-) -> FoundTraces:
+) -> TraceSearchResult:
     """List recent traces, newest first.
 
     Failed and slow traces are stored for an hour, at a rate of up to `trace.rate` per second per

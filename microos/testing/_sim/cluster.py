@@ -25,7 +25,7 @@ from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine
 from microos.testing._sim.memory_network import MemoryNetwork
-from microos.testing._sim.network import Breakage, FaultProfile, SimulatedNetwork
+from microos.testing._sim.network import FaultProfile, LinkFault, SimulatedNetwork
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 
@@ -418,7 +418,7 @@ class Cluster:
             for a, b in product(group, other):
                 self._rules.cut(f"n{a}", f"n{b}")
 
-    def break_link(self, a: int, b: int, how: Breakage = "drop") -> None:
+    def break_link(self, a: int, b: int, how: LinkFault = "drop") -> None:
         """Break the link between two nodes, until `heal` is called.
 
         Args:

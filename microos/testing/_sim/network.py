@@ -32,10 +32,10 @@ DELAY_MAX = 10 * SECOND
 COPIES, FLIP, LOSS, LATENCY, CHUNK, BIAS = range(6)
 """Salts, which make the random decisions about one packet independent of each other."""
 
-Breakage = Literal["drop", "outbound", "inbound", "reset"]
+LinkFault = Literal["drop", "outbound", "inbound", "reset"]
 """How a link fails; see `Cluster.break_link`."""
 
-BREAKAGES: tuple[Breakage, ...] = get_args(Breakage)
+BREAKAGES: tuple[LinkFault, ...] = get_args(LinkFault)
 
 
 class FaultProfile(msgspec.Struct):
@@ -107,7 +107,7 @@ class SimulatedNetwork:
         else:
             self._cuts.pop(key, None)
 
-    def break_link(self, hub: MemoryNetwork, a: str, b: str, how: Breakage) -> Callable[[], None]:
+    def break_link(self, hub: MemoryNetwork, a: str, b: str, how: LinkFault) -> Callable[[], None]:
         """Break a link as `Cluster.break_link` describes, and return a function that repairs it."""
         pairs = {"outbound": [(a, b)], "inbound": [(b, a)]}.get(how, [(a, b), (b, a)])
         for pair in pairs:
