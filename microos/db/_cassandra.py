@@ -297,8 +297,8 @@ class CassandraBackend:
                 if number == SCAN_ROWS_MAX:
                     raise RejectedError(
                         f"table {table!r}: Cassandra has no index for this search, and more than "
-                        f"{SCAN_ROWS_MAX} records would be scanned; add an equality condition, or omit "
-                        "`order_by`"
+                        f"{SCAN_ROWS_MAX} records would be scanned; add an equality condition, "
+                        "or omit `order_by`"
                     )
                 row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
                 if all(map(_satisfies, others, compared)):
