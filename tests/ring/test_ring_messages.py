@@ -103,12 +103,16 @@ OF: dict[tuple[str, str], st.SearchStrategy[Any]] = {
         tuple
     ),
     ("MultiReadResponse", "entries"): st.lists(st.none() | entries, max_size=4).map(tuple),
+    ("KeyChangesResponse", "heads"): st.lists(
+        st.tuples(names, st.none() | st.binary(min_size=HEADER_SIZE, max_size=HEADER_SIZE)),
+        max_size=4,
+    ).map(tuple),
     ("ReplicaResponse", "entry"): st.none() | entries,
     ("CoordinateResponse", "version"): st.just(b"") | versions,
 }
 
 
-def made(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
+def strategy_for(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
     fields = {
         name: OF.get((kind.__name__, name), FIELDS.get(name, entries))
         for name in kind.__struct_fields__
@@ -118,7 +122,7 @@ def made(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
 
 FIELDS["coordinator"] = st.text(max_size=32)
 FIELDS["id"] = st.none() | st.tuples(FIELDS["coordinator"], u64, u64)
-FIELDS["request"] = made(CoordinateRequest)
+FIELDS["request"] = strategy_for(CoordinateRequest)
 
 
 def oracle(message: msgspec.Struct) -> bytes:
@@ -129,13 +133,13 @@ def oracle(message: msgspec.Struct) -> bytes:
     )
 
 
-@given(st.one_of([made(kind) for kind in REQUESTS]))
+@given(st.one_of([strategy_for(kind) for kind in REQUESTS]))
 def test_requests_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
     assert decode_request(encode(message)) == message
 
 
-@given(st.one_of([made(kind) for kind in RESPONSES]))
+@given(st.one_of([strategy_for(kind) for kind in RESPONSES]))
 def test_responses_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
     assert decode_response(encode(message)) == message
@@ -162,7 +166,7 @@ def test_random_bytes_are_a_message_or_a_protocol_error(data: bytes) -> None:
     attempt(data)
 
 
-@given(st.one_of([made(kind) for kind in [*REQUESTS, *RESPONSES]]), st.data())
+@given(st.one_of([strategy_for(kind) for kind in [*REQUESTS, *RESPONSES]]), st.data())
 def test_corrupt_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.DataObject) -> None:
     encoded = bytearray(encode(message))
     at = data.draw(st.integers(0, len(encoded) - 1))

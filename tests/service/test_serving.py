@@ -294,7 +294,7 @@ async def test_middleware_sees_the_call_and_may_change_it() -> None:
     )
 
     assert msgspec.msgpack.decode(body) == "cd"
-    changed = Call("b", 4.0, {"tenant": "t", "user": "u"}, 3, "shop.echo")
+    changed = Call("b", 4.0, {"tenant": "t", "user": "u"}, 3, "shop.echo", node="b")
     assert seen == [(node, changed, 4.0)]
     assert metadata == {"tenant": "t"}
 
