@@ -171,3 +171,28 @@ def test_cited_modules_exist() -> None:
     ]
 
     assert missing == []
+
+
+SEARCH_TERMS = {
+    "authentication": "packages/auth.md",
+    "JWT": "packages/auth.md",
+    "tracing": "packages/trace.md",
+    "monitoring": "packages/monitor.md",
+    "pub/sub": "packages/event.md",
+    "consumer": "packages/event.md",
+    "lag": "packages/event.md",
+    "canary": "packages/router.md",
+    "service discovery": "packages/discovery.md",
+    "distributed lock": "packages/sync.md",
+    "throughput": "comparison.md",
+    "string": "packages/values.md",
+}
+
+
+@pytest.mark.parametrize(("term", "page"), SEARCH_TERMS.items())
+def test_common_search_terms_are_in_a_heading_of_their_page(term: str, page: str) -> None:
+    """The site's search ranks a match in a heading above matches in the text."""
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    prose = re.sub(r"(?ms)^```.*?^```", "", text)
+
+    assert re.search(rf"(?im)^#+ .*\b{re.escape(term)}", prose)

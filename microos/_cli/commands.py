@@ -40,6 +40,8 @@ def run(arguments: Sequence[str]) -> int:
     try:
         code = cli.main(list(arguments), "microos", standalone_mode=False)
     except click.ClickException as error:
+        if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit():
+            error.message += " To pass a negative number, put -- before it, after all options."
         error.show()
         return USAGE
     except (click.Abort, KeyboardInterrupt):

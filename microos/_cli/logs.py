@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 
-from microos._admin.output import missing_notice
+from microos._admin.output import StderrNotice, missing_notice
 from microos._base.limits import LOG_RECENT_MAX
 from microos._cli import completion
 from microos._cli.derived import custom
 from microos._cli.target import CommandTarget, address_type, click, write
 from microos._net.local import NAME
-from microos.errors import UnavailableError
+from microos.errors import RejectedError, UnavailableError
 
 POLL_INTERVAL = 1.0
 """Seconds between requests for new lines with `--follow`."""
@@ -36,6 +36,11 @@ def _split_node_option(context: click.Context, _: click.Parameter, values: tuple
         if is_address or _is_data_directory(value):
             address = value
         if not is_address:
+            if (other := context.meta.get(NODE_FILTER, value)) != value:
+                raise click.BadParameter(
+                    f"expected one node to filter by, got {other!r} and {value!r}; use --service "
+                    "to select several"
+                )
             context.meta[NODE_FILTER] = value
     return address_type(address)
 
@@ -67,22 +72,26 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     if on and _is_data_directory(on) and on not in {m["name"] for m in target.call("members")}:
         on = ""
     after: dict[str, float] = {}
-    missing: list[str] = []
+    previous_notices: list[StderrNotice] = []
     has_connected = False
     while True:
         try:
             page = target.call("logs", **query, on=on, after=after)
-        except UnavailableError as error:
-            if not has_connected:
+            notices = list(missing_notice(page["missing"]))
+        except (UnavailableError, RejectedError) as error:
+            # While the node or service being followed restarts, its name is rejected as unknown.
+            # Subclasses of `RejectedError`, such as for an expired token, are permanent.
+            is_transient = isinstance(error, UnavailableError) or type(error) is RejectedError
+            if not (has_connected and is_transient):
                 raise
-            page = {"lines": [], "missing": [str(error)]}
+            page, notices = {"lines": []}, [StderrNotice(f"retrying: {error}")]
         lines = msgspec.convert(page["lines"], list[LogLine])
         for line in lines:
             click.echo(format_line(line, as_json=target.as_json))
             after[line.node] = line.time
-        if page["missing"] != missing:
-            missing = page["missing"]
-            write(missing_notice(missing))
+        if notices != previous_notices:
+            write(notices)
+            previous_notices = notices
         if not follow:
             return
         if not has_connected:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterable, Sequence
 
@@ -12,9 +13,17 @@ from rich.text import Text
 
 from microos._telemetry.log_record import escape_for_terminal
 
+NODE_ID = re.compile("[0-9a-f]{32}")
+
+SHORT_ID_LENGTH = 8
+
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table. Only a terminal wraps cells; a pipe gets exactly one full line per row."""
+    """Print a table.
+
+    A pipe gets exactly one full line per row. If the table is too wide for a terminal, node IDs are
+    abbreviated, since commands accept their prefixes, and other cells are wrapped.
+    """
     cells = [[_cell(value) for value in row] for row in rows]
     if not sys.stdout.isatty():
         lines = [columns, *([cell.replace("\n    ", "\\n") for cell in row] for row in cells)]
@@ -23,12 +32,19 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
             sys.stdout.write("  ".join(map(str.ljust, line, widths)).rstrip() + "\n")
         sys.stdout.flush()
         return
+    console = Console()
+    width = sum(max(map(len, column)) + 2 for column in zip(columns, *cells, strict=True)) - 2
+    if width > console.width and "NODE" in columns:
+        index = columns.index("NODE")
+        for row in cells:
+            if NODE_ID.fullmatch(row[index]):
+                row[index] = row[index][:SHORT_ID_LENGTH]
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in cells:
         table.add_row(*map(Text, row))  # rich would parse brackets in a plain string as markup.
-    Console().print(table)
+    console.print(table)
 
 
 class LiveScreen(Live):

@@ -267,12 +267,13 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         require_seconds("timeout", timeout)
-        return await in_node(self._values.check(name, _encode_value(name, value), timeout))
+        errors, _ = await in_node(self._values.check(name, _encode_value(name, value), timeout))
+        return errors
 
     async def _check_write(
         self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
-    ) -> tuple[ConfigErrorDetail, ...]:
-        """Return the validation errors that `set` would cause in running services.
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
+        """Return the validation errors that `set` would cause, and the nodes that didn't respond.
 
         Errors that the document already has in unrelated fields are left out, so that they don't
         block other changes. This raises the errors of `set` that the local replica can predict.
@@ -282,18 +283,18 @@ class Config(Handle):
         current = self._cluster.machine.get(DEFAULT, command.name)
         proposed = self._cluster.machine.preview(command)
         assert proposed is not None
-        errors = await self._values.check(command.name, proposed, timeout / 2)
+        errors, missing = await self._values.check(command.name, proposed, timeout / 2)
         if not errors:
-            return ()
+            return (), missing
         document = current.document if current else _encode_value(path, {})
-        existing = await self._values.check(command.name, document, timeout / 2)
+        existing, _ = await self._values.check(command.name, document, timeout / 2)
         changed = [command.name.partition("@")[0], *path.split(".")[1:]]
 
         def overlaps(error: ConfigErrorDetail) -> bool:
             fields = error.path.partition("[")[0].split(".")
             return all(a == b for a, b in zip(fields, changed, strict=False))
 
-        return tuple(error for error in errors if error not in existing or overlaps(error))
+        return tuple(error for error in errors if error not in existing or overlaps(error)), missing
 
     # Changes to the cluster's documents.
 

@@ -330,17 +330,24 @@ class DeclaredValues:
             self._declared.append(value)
         return value
 
-    async def check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigErrorDetail, ...]:
-        """Ask every node to validate an encoded document. See `Config.check`."""
+    async def check(
+        self, name: str, data: bytes, timeout: float
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
+        """Ask every node to validate an encoded document. See `Config.check`.
+
+        Returns:
+            The validation errors, and the names of the nodes that didn't respond.
+        """
         self._resolver.cluster.protect_secrets(name, data, DEFAULT, is_secret=False)
-        responses, _ = await call_all(
+        responses, missing = await call_all(
             self._kernel,
             CHECK_ENDPOINT,
             encode((name, data)),
             tuple[ConfigErrorDetail, ...],
             timeout,
         )
-        return tuple(dict.fromkeys(error for errors in responses.values() for error in errors))
+        unique = dict.fromkeys(error for errors in responses.values() for error in errors)
+        return tuple(unique), missing
 
     async def _serve_validation(self, call: IncomingCall) -> bytes:
         name, document = _decode_check(call.body)

@@ -108,10 +108,10 @@ class FakeConfig:
 
     async def _check_write(
         self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
-    ) -> tuple[ConfigErrorDetail, ...]:
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
         """Reject a limit that isn't a number."""
         is_invalid = path == "limit" and isinstance(value, str)
-        return (ConfigErrorDetail(path, "expected a number"),) if is_invalid else ()
+        return (ConfigErrorDetail(path, "expected a number"),) if is_invalid else (), ()
 
     def paths(self) -> tuple[str, ...]:
         return tuple(sorted(self.states))

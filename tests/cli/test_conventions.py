@@ -25,6 +25,7 @@ from microos._cli.derived import LOCAL_COMMANDS
 from microos._cli.groups import summary_of
 from microos._cli.target import CommandTarget, Duration
 from microos._cli.top import format_tables
+from microos.errors import RejectedError, UnavailableError
 from microos.log._recent import LogLine
 from tests.cli import terminal
 
@@ -363,3 +364,29 @@ def test_following_logs_neither_skips_new_lines_nor_prints_older_ones(
     ended = terminal.microos("logs", "-f", "--limit", "2", lines=5)
 
     assert re.findall(r"line-(\d+)", ended.stdout) == list("23456")
+
+
+@pytest.mark.parametrize("error", [RejectedError, UnavailableError])
+def test_following_logs_survives_a_restart(error: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    line = msgspec.structs.asdict(LogLine(1, "info", "x", "running", {}, node="a"))
+    page = {"lines": [line], "missing": []}
+    respond(monkeypatch, MagicMock(side_effect=[page, error("gone"), error("gone"), page]))
+    monkeypatch.setattr(logs, "POLL_INTERVAL", 0.0)
+
+    ended = terminal.microos("logs", "-f", "--service", "orders", lines=2)
+
+    assert (ended.stdout.count("running"), ended.stderr.strip()) == (2, "retrying: gone")
+
+
+def test_logs_does_not_ignore_a_second_node_filter() -> None:
+    ended = terminal.microos("logs", "--node", "a", "--node", "b")
+
+    assert (ended.returncode, "got 'a' and 'b'" in ended.stderr) == (2, True)
+
+
+# Values.
+
+
+@pytest.mark.parametrize("line", ["config set a -5", "kv incr a b -10", "call a.b -1.5"])
+def test_a_negative_number_is_explained(line: str) -> None:
+    assert "put -- before it" in terminal.microos(*line.split()).stderr

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -189,3 +190,23 @@ def test_logs_are_filtered_by_node_and_time(microos: Run) -> None:
     assert nodes("--node a") == {"a"}
     assert nodes("--since 2999-01-01") == set()
     assert "node 'nobody' not found" in microos("logs --node nobody").stderr
+
+
+def test_config_set_names_the_nodes_that_could_not_validate_the_value(
+    microos: Run, application: Any
+) -> None:
+    released = threading.Event()
+
+    @dataclass
+    class Slow:
+        def __post_init__(self) -> None:
+            released.wait()
+
+    application.config.value("slow", Slow)
+    try:
+        result = microos("config set slow {} --dry-run")
+    finally:
+        released.set()
+
+    assert result.returncode == 0
+    assert f"no response from {application.name}" in result.stderr

@@ -80,6 +80,8 @@ class ConfigWritten(Struct, omit_defaults=True):
     """The validation errors of a value that was forced although running services reject it."""
     dry_run: bool = False
     """Whether the value was only validated. If so, `version` is the current version."""
+    missing: tuple[str, ...] = ()
+    """The nodes that didn't respond in time, and so haven't validated the value."""
 
 
 @operation("config.list", scope="config:read", show=lambda names, _: names)
@@ -157,6 +159,10 @@ def _show_written(written: Any, _: Arguments) -> Output:
             f"warning: this node's {layer} layer overrides the value; see `microos config sources "
             f"{path}`"
         )
+    if missing := written.get("missing"):
+        yield StderrNotice(
+            f"warning: no response from {', '.join(missing)}, so the value wasn't validated there"
+        )
     for error in written.get("errors", ()):
         yield StderrNotice(
             "warning: running services reject this value and keep the last valid one "
@@ -184,7 +190,8 @@ async def set_value(
     arguments.
 
     The value is first validated against the types that running services have declared for it. If
-    any of them would reject it, nothing is changed unless you pass --force.
+    any of them would reject it, nothing is changed unless you pass --force. Nodes that don't
+    respond are skipped with a warning.
 
     Args:
         if_version: Write only if the document has this version; 0 means that it must not exist.
@@ -208,7 +215,7 @@ async def set_value(
     if caller.sends_json and not secret:
         value = await restore_stored_types(node, path, value)
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
-    errors = await config._check_write(
+    errors, missing = await config._check_write(
         path, value, if_version=if_version, secret=secret, timeout=check_timeout
     )
     if errors and not force:
@@ -218,7 +225,7 @@ async def set_value(
             "the value, or pass --force to store it anyway",
             details=[{"path": each.path, "message": each.message} for each in errors],
         )
-    written = ConfigWritten(path, 0, errors=errors, dry_run=dry_run)
+    written = ConfigWritten(path, 0, errors=errors, dry_run=dry_run, missing=missing)
     if not dry_run:
         timeout = max(0.0, deadline - caller.clock.now())
         written.version = await config.set(

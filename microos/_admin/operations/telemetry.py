@@ -84,6 +84,7 @@ async def logs(
     """Print or follow the logs of all nodes.
 
     Each process keeps its most recent log lines in memory, and this command merges them by time.
+    An application's own lines are included only if it has called `microos.log.setup()`.
 
     Args:
         service: Show only the lines of nodes that run this service.
@@ -237,7 +238,7 @@ async def search_traces(
     text: str = "",
     failed: bool = False,
     slower: Annotated[float, Meta(ge=0.0)] = 0.0,
-    since: Annotated[UnixTime, HIDDEN] = 0.0,
+    since: UnixTime = 0.0,
     until: Annotated[float, HIDDEN] | None = None,
     limit: Annotated[int, Meta(ge=1, le=limits.TRACE_RESULTS_MAX)] = 10,
     timeout: float,
@@ -252,6 +253,7 @@ async def search_traces(
         text: Show only traces whose name contains this string.
         failed: Show only traces with an error.
         slower: Show only traces that took at least this long.
+        since: Show only traces since this time, such as 10m (ago) or 2026-12-31T18:00.
         limit: The maximum number of traces to show.
 
     Examples:
