@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 GROUPS["event"] = """Publish, read and manage durable events.
 
     When you read events, TOPIC is a pattern in which `*` matches one segment and `**` matches any
-number of segments. It defaults to all topics except platform topics and dead letter topics.
+    number of segments. It defaults to all topics except platform topics and dead letter topics.
     """
 
 UNITS = {
