@@ -40,9 +40,9 @@ def run(arguments: Sequence[str]) -> int:
     try:
         code = cli.main(list(arguments), "microos", standalone_mode=False)
     except click.ClickException as error:
-        if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit():
-            error.message += " To pass a negative number, put -- before it, after all options."
         error.show()
+        if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit():
+            click.echo("To pass a negative number, put -- before it, after all options.", err=True)
         return USAGE
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
