@@ -128,7 +128,8 @@ class Registry:
         """Register a callback that supplies additional metrics at collection time.
 
         Args:
-            source: A function that takes no arguments and returns an iterable of `MetricFamily` objects.
+            source: A function that takes no arguments and returns an iterable of `MetricFamily`
+            objects.
         """
         self._sources.append(source)
 

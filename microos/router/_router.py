@@ -165,11 +165,13 @@ class Router(Handle):
             service: The service name.
             key: An optional affinity key. Requests with the same key go to the same instance while
                 it is usable.
-            after: To retry a request, pass the `SelectedInstance` that failed. Another instance is chosen if
+            after: To retry a request, pass the `SelectedInstance` that failed. Another instance is
+            chosen if
                 there is one, and the retry is charged to the service's retry budget.
 
         Returns:
-            A `SelectedInstance`, whose `instances` attribute also lists the alternatives, best first.
+            A `SelectedInstance`, whose `instances` attribute also lists the alternatives, best
+            first.
 
         Raises:
             NoMemberError: If the service has no known instance.
