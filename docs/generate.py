@@ -39,6 +39,8 @@ start. Each of these sources overrides the ones before it:
    separates a section from its field, and commas separate list items.
 4. **Arguments**: options of `microos-node`, or arguments of `Settings.load()`.
 
+Durations are in seconds, unless you add a unit as in `500ms`, `5m` or `1h`.
+
 In Python, `Settings.local()`, `Settings.lan()` and `Settings.wan()` use only the preset and their
 arguments.
 

@@ -24,6 +24,7 @@ from msgspec.structs import asdict, force_setattr
 from microos._base import limits
 from microos._base.exports import dir_of_exports
 from microos._base.fields import (
+    DURATION,
     SECRET,
     FieldValidationError,
     Section,
@@ -69,11 +70,11 @@ _DEFAULT_CLUSTER = "local"
 _SEEDS_MAX = 64
 _VOTERS_MAX = 5
 
-_Seconds = Annotated[float, Meta(gt=0.0, le=1e9)]
-_Delay = Annotated[float, Meta(ge=0.0, le=1e9)]
-_Wait = Annotated[float, Meta(ge=0.0)]
+_Seconds = Annotated[float, DURATION, Meta(gt=0.0, le=1e9)]
+_Delay = Annotated[float, DURATION, Meta(ge=0.0, le=1e9)]
+_Wait = Annotated[float, DURATION, Meta(ge=0.0)]
 _Factor = Annotated[float, Meta(gt=0.0, le=1000.0)]
-_TokenTtl = Annotated[float, Meta(ge=1.0, le=3600.0)]
+_TokenTtl = Annotated[float, DURATION, Meta(ge=1.0, le=3600.0)]
 _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Size = Annotated[int, Meta(ge=0, le=1 << 40)]

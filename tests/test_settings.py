@@ -100,6 +100,15 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
         assert f"got {wrong!r}; use the form 10.0.0.5:7946" in message
 
 
+@pytest.mark.parametrize(("text", "seconds"), [("500ms", 0.5), ("5m", 300), ("1h", 3600), ("2", 2)])
+def test_durations_accept_a_unit(text: str, seconds: float) -> None:
+    names = ("MICROOS_RPC__TIMEOUT", "MICROOS_SHUTDOWN__DRAIN_TIMEOUT")
+    chosen = Settings.load(None, {**dict.fromkeys(names, text), "MICROOS_NAME": text})
+
+    assert (chosen.rpc.timeout, chosen.shutdown.drain_timeout) == (seconds, seconds)
+    assert chosen.name == text
+
+
 def test_environment_supports_every_kind_of_setting() -> None:
     chosen = Settings.load(
         None,

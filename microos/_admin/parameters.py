@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from microos._admin.short_ids import NODE_ID
 from microos._base import limits
+from microos._base.duration import duration_seconds
 
 PAGE_SIZE = 50
 """The number of keys or records in one page of the HTTP API."""
@@ -58,8 +59,6 @@ def parse_duration(text: str) -> float:
     try:
         seconds: float | None = float(text)
     except ValueError:
-        from microos.config._typed import duration_seconds  # Few commands need this slow import.
-
         seconds = duration_seconds(text)
     if seconds is None or math.isnan(seconds):
         raise ValueError(f"expected a duration such as 500ms, 5m or 1h, got {text!r}")

@@ -21,8 +21,13 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 
 import msgspec
 
+from microos._base.duration import duration_seconds
+
 SECRET = msgspec.Meta(extra={"secret": True})
 """Marks a field whose value never appears in messages or printed settings."""
+
+DURATION = msgspec.Meta(extra={"duration": True})
+"""Marks a field in seconds, which also accepts a string with a unit, such as `500ms`."""
 
 DISPLAYED_BOUND_MAX = 1_000_000
 """Upper bounds this large are only sanity checks, so messages don't mention them."""
@@ -131,8 +136,12 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
         FieldValidationError: If the value is invalid. The message names the field, the source, the
             expected type and the value.
     """
+    value = given.value
+    if isinstance(value, str) and _is_duration(kind):
+        seconds = duration_seconds(value)
+        value = value if seconds is None else seconds
     try:
-        return msgspec.convert(given.value, kind, strict=given.strict, dec_hook=_as_path)
+        return msgspec.convert(value, kind, strict=given.strict, dec_hook=_as_path)
     except msgspec.ValidationError:
         found = "something else" if is_secret(kind) else repr(given.value)
         raise FieldValidationError(
@@ -158,6 +167,10 @@ def unknown_field_error(
 def is_secret(kind: Any) -> bool:
     """Return whether values of this type must be redacted."""
     return get_origin(kind) is Annotated and any(meta is SECRET for meta in get_args(kind)[1:])
+
+
+def _is_duration(kind: Any) -> bool:
+    return kind is DURATION or any(map(_is_duration, get_args(kind)))
 
 
 def describe_type(kind: Any) -> str:

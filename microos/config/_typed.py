@@ -7,7 +7,6 @@ therefore accepted as a number, `"true"` as a boolean, and `"1m30s"`, `"PT1M30S"
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from enum import Enum
@@ -17,18 +16,16 @@ from typing import Any, TypeVar
 import msgspec
 
 from microos._base.codec import DECODE_ERRORS
+from microos._base.duration import duration_seconds
 from microos._values import Codec, InvalidValueError
 from microos._values.shapes import ANY, RecordField, Shape, members_of, union_of
 
 T = TypeVar("T")
 
-UNITS = {"d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 _BOOLEANS = {
     **dict.fromkeys(("true", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "0", "no", "off"), False),
 }
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|d|h|m|s)")
-_DURATION = re.compile(rf"(?:{_PART.pattern})+")
 
 
 def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
@@ -46,13 +43,6 @@ def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
         return codec.convert(plain, "document", strict=False)
     except InvalidValueError:
         raise located from None
-
-
-def duration_seconds(text: str) -> float | None:
-    """Parse a duration such as `1m30s` into seconds, or return None if it isn't one."""
-    if not _DURATION.fullmatch(text):
-        return None
-    return sum(float(number) * UNITS[unit] for number, unit in _PART.findall(text))
 
 
 def _convert_durations(plain: Any, shape: Shape) -> Any:

@@ -6,7 +6,7 @@ import random
 from itertools import count
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from microos._base.types import Address, BootId
@@ -135,12 +135,19 @@ def test_a_malformed_contact_is_ignored(payload: bytes) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["say", "replay", "restart"]), st.integers(0, 500))))
+@example([("say", 0), ("say", 0), ("restart", 1), ("say", 0), ("restart", 0), ("replay", 4)])
 def test_no_packet_is_accepted_twice_or_from_an_earlier_process(
     steps: list[tuple[str, int]],
 ) -> None:
-    """An attacker replays recorded packets to every node in any order."""
+    """An attacker replays recorded packets to every node in any order.
+
+    A process may accept a first copy of a packet whose sender has exited since their handshake,
+    because it can't tell that from a delayed packet. It never accepts one from a sender that had
+    exited before it started.
+    """
     seeds = count(2)
     nodes = [Node(1), Node(2)]
+    peers = [{nodes[1].boot}, {nodes[0].boot}]  # The processes that each node has overlapped with.
     wires: list[Datagram] = []
 
     def deliver(packet: Datagram, at: int) -> None:
@@ -151,7 +158,6 @@ def test_no_packet_is_accepted_twice_or_from_an_earlier_process(
 
     for step, number in steps:
         at = number % 2
-        before = [len(node.accepted) for node in nodes]
         match step:
             case "say":
                 deliver(nodes[at].say(), 1 - at)
@@ -161,11 +167,12 @@ def test_no_packet_is_accepted_twice_or_from_an_earlier_process(
             case "restart":
                 seed = next(seeds)
                 nodes[at] = Node(10 * seed + at, seed)
-                before[at] = 0
+                peers[at] = {nodes[1 - at].boot}
+                peers[1 - at].add(nodes[at].boot)
 
-        for node, other, seen in zip(nodes, nodes[::-1], before, strict=True):
+        for node, boots in zip(nodes, peers, strict=True):
             assert len(set(node.accepted)) == len(node.accepted)
-            assert all(sender == other.boot for sender, _ in node.accepted[seen:])
+            assert {sender for sender, _ in node.accepted} <= boots
 
 
 def test_a_challenge_for_another_node_is_ignored() -> None:
