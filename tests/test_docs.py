@@ -160,6 +160,47 @@ def test_metrics_in_alerts_and_tables_exist() -> None:
     assert {re.sub("_(total|bucket|count)$", "", name) for name in named} <= known
 
 
+def table_rows(heading: str) -> list[str]:
+    """Return the rows of all tables in a section of the operations guide."""
+    text = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return [line for line in section.splitlines() if line.startswith("| ")]
+
+
+def test_documented_log_events_and_their_fields_exist() -> None:
+    fields: dict[str, set[str]] = {}
+    for path in (ROOT / "microos").rglob("*.py"):
+        if "_logged_as = " in path.read_text(encoding="utf-8"):
+            name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+            for value in vars(importlib.import_module(name)).values():
+                if isinstance(value, type) and hasattr(value, "_logged_as"):
+                    fields.setdefault(value._logged_as[1], set()).update(value.__match_args__)  # type: ignore[attr-defined]
+    fields |= {"leaving": set(), "failed": set()}  # The daemon logs these directly.
+    other_words = {"info", "def", "microos", "node"}  # The field `node_id` is logged as `node`.
+
+    rows = [row.split(" | ") for row in table_rows("Log events") if row.startswith("| `")]
+
+    assert len(rows) > 50
+    for events, meaning in rows:
+        known = other_words.union(*(fields[name] for name in re.findall(r"\.(\w+)`", events)))
+        assert set(re.findall(r"`([a-z_]+)`", meaning)) <= known, events
+
+
+def test_messages_quoted_under_troubleshooting_exist() -> None:
+    messages = "\n".join(
+        node.value
+        for package in ("_admin", "_cli")
+        for path in (ROOT / "microos" / package).rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    )
+    symptoms = [row.split(" | ")[0] for row in table_rows("Troubleshooting")]
+    quotes = re.findall(r'"(.+?)"', "\n".join(symptoms))
+
+    assert len(quotes) > 5
+    assert [quote for quote in quotes if quote not in messages] == []
+
+
 def test_cited_modules_exist() -> None:
     """A cited path is relative to the package, the citing file or one of its parent directories."""
     sources = [*(ROOT / "microos").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]

@@ -56,7 +56,7 @@ COMMAND = "microos."
 """The resource prefix of admin operations."""
 
 ANYONE = ""
-"""The scope of a rule that applies to everybody, including unauthenticated callers."""
+"""The scope of a rule that applies to anyone, including unauthenticated callers."""
 
 ANY_ACCOUNT = "*"
 """The scope of a rule that applies to every authenticated account."""
@@ -132,7 +132,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
     """Whether matching requests are allowed or denied."""
     scope: str = ANY_ACCOUNT
     """The scope that an account must have for the rule to apply. `*` matches every account, and an
-    empty string matches everybody, including unauthenticated callers.
+    empty string matches anyone, including unauthenticated callers.
     """
     source: str = "*"
     """The name or pattern of the calling service. Admin operations have no calling service."""
@@ -142,7 +142,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
     """The number that identifies the rule in admin commands, assigned by the cluster."""
 
     def __str__(self) -> str:
-        who = {ANYONE: "everybody", ANY_ACCOUNT: "every account"}.get(self.scope)
+        who = {ANYONE: "anyone", ANY_ACCOUNT: "every account"}.get(self.scope)
         return (
             f"rule {self.number} {'allows' if self.allow else 'denies'} {self.resource} to "
             f"{who or f'the scope {self.scope!r}'}"
