@@ -11,7 +11,7 @@
         receipt = await node.call(charge, "o-1", "4711", 995)
 
 Importing this package loads neither trio nor the node. Names that need them are imported on first
-use (PEP 562), so the command line and modules that only declare services start quickly.
+use (PEP 562), so that the CLI and modules that only declare services start quickly.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
     async with microos.aio.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = await node.call(charge, "o-1", "4711", 995)
 
-The node has the same API as under trio. It runs in a dedicated thread, so it stays in the cluster
-while your event loop is busy, although it stops renewing leases until the loop responds again.
-`async def` handlers, middleware and `update` callbacks run in your event loop.
+The node has the same API as under trio. It runs in a dedicated thread, so it remains a cluster
+member even while your event loop is blocked. However, it stops renewing leases until the loop is
+responsive again. `async def` handlers, middleware and `update` callbacks run in your event loop.
 """
 
 from __future__ import annotations
@@ -45,13 +45,12 @@ def open(
 
     Args:
         services: The services that this node provides.
-        seeds: The `HOST:PORT` addresses of some nodes in the cluster. By default, `settings.seeds`
-            applies.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. Defaults to `settings.seeds`.
         settings: The node's settings. Defaults to `Settings.load()`.
         middleware: Middleware functions for the node's calls, outermost first. There are none by
             default.
-        observe: An optional callback that receives the source and the object of every diagnostic
-            event. It runs in the node's thread and must not block.
+        observe: An optional callback, invoked as `observe(source, event)` for every
+            diagnostic event. It runs in the node's thread and must not block.
         client: If true, open the node in client mode. Defaults to false.
 
     Raises:

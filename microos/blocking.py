@@ -53,13 +53,12 @@ def open(
 
     Args:
         services: The services that this node provides.
-        seeds: The `HOST:PORT` addresses of some nodes in the cluster. By default, `settings.seeds`
-            applies.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. Defaults to `settings.seeds`.
         settings: The node's settings. Defaults to `Settings.load()`.
         middleware: Middleware functions for the node's calls, outermost first. There are none by
             default.
-        observe: An optional callback that receives the source and the object of every diagnostic
-            event. It runs in the node's thread and must not block.
+        observe: An optional callback, invoked as `observe(source, event)` for every
+            diagnostic event. It runs in the node's thread and must not block.
         client: If true, open the node in client mode. Defaults to false.
 
     Raises:
@@ -91,19 +90,19 @@ def lazy(
 ) -> LazyNode:
     """Return a node that opens on first use, once in each process.
 
-    Store it in a global variable when your server forks its workers, as gunicorn and Celery do. The
-    node stops when the process exits or when you call `close()`. Invalid settings are reported
-    immediately; the other exceptions of `microos.open` are raised on first use.
+    Store the result in a global variable if your server forks its workers, as gunicorn and Celery
+    do. The node stops when the process exits or when you call `close()`. Invalid settings are
+    reported immediately; any other exception that `microos.open` can raise is deferred until first
+    use.
 
     Args:
         services: The services that this node provides.
-        seeds: The `HOST:PORT` addresses of some nodes in the cluster. By default, `settings.seeds`
-            applies.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. Defaults to `settings.seeds`.
         settings: The node's settings. Defaults to `Settings.load()`.
         middleware: Middleware functions for the node's calls, outermost first. There are none by
             default.
-        observe: An optional callback that receives the source and the object of every diagnostic
-            event. It runs in the node's thread and must not block.
+        observe: An optional callback, invoked as `observe(source, event)` for every
+            diagnostic event. It runs in the node's thread and must not block.
         client: If true, open the node in client mode. Defaults to false.
 
     Raises:
@@ -129,10 +128,10 @@ def current_node() -> Any:
 
     The result always has the blocking API, even if the node was opened with `microos.open` or
     `microos.aio.open`, so use it in code that runs in a thread, such as a FastAPI `def` endpoint.
-    If no node is open and there is exactly one `lazy` node, that one is opened.
+    If no node is open and there is exactly one `lazy` node, this function opens it.
 
     Raises:
-        RuntimeError: If no node is open, or if several are.
+        RuntimeError: If no node is open, or if more than one node is open.
     """
     return handle_of(_node.current_node())._for_threads
 
@@ -148,9 +147,10 @@ def __getattr__(name: str) -> Any:
 
 
 class LazyNode:
-    """A per-process proxy for a `Node`, which opens it on first attribute access.
+    """A proxy that opens a `Node` on first attribute access, once per process.
 
-    Don't instantiate it; call `lazy`. It is thread-safe, and a forked child opens its own node.
+    Don't instantiate this class directly; call `lazy` instead. The proxy is thread-safe, and a
+    forked child opens its own node.
 
     Example:
         >>> shared = microos.blocking.lazy()
@@ -194,7 +194,7 @@ class LazyNode:
             if self._node is not None and self._node._front_end._portal.has_ended:
                 block, self._block, self._node = self._block, None, None
                 assert block is not None
-                block.__exit__(None, None, None)  # Re-raises whatever stopped the node.
+                block.__exit__(None, None, None)  # Re-raises the exception that stopped the node.
             if self._node is None:
                 try:
                     block = self._open_now()
@@ -203,17 +203,17 @@ class LazyNode:
                     self._failure = error
                     raise
                 self._block, self._failure = block, None
-            return self._node  # Read under the lock, because `close` resets it.
+            return self._node  # Read this while holding the lock, because `close` resets it.
 
     def close(self) -> None:
-        """Stop this process's node if it is open. The next use opens it again."""
+        """Stop this process's node if it is open. Using the proxy again reopens the node."""
         with self._lock:
             block, self._block, self._node = self._block, None, None
         if block is not None:
             block.__exit__(None, None, None)
 
     def abort_shutdown(self) -> None:
-        """Call `Node.abort_shutdown` on the open or closing node, without ever opening one."""
+        """Forward to `Node.abort_shutdown` if a node is open or closing. Never opens a node."""
         if self._latest is not None:
             self._latest.abort_shutdown()
 

@@ -12,7 +12,7 @@
     │   ├── ConflictError         the value or document has changed since it was read
     │   └── LimitError            a size, count or quota limit was exceeded
     ├── RemoteError           the handler ran and failed; `__cause__` may say why
-    ├── LeaseLostError        the lock was lost before its block exited
+    ├── LeaseLostError        the lock was lost during its critical section
     ├── ProtocolError         a protocol violation
     │   ├── RemoteProtocolError   by another node
     │   └── LocalProtocolError    by this node, which is a bug in microos
@@ -20,8 +20,9 @@
     ├── ShutdownError         the node stopped before it had handed over its data
     └── SettingsError         invalid settings, all reported before any socket is opened
 
-The first three branches are all that a retry policy needs. FoundationDB classifies its errors in
-the same way, by whether they are retryable and whether the change may have been committed.
+A retry policy only needs to distinguish the first three branches. FoundationDB classifies its
+errors in the same way, by whether they are retryable and whether the change may have been
+committed.
 
 Every error has a machine-readable `reason`, drawn from a fixed set for each class, and further
 details in `facts`. Its message is a single line that names the subject, the problem and the remedy.
@@ -70,19 +71,22 @@ class MicroosError(Exception):
     """
 
     reason: str = ""
-    """A machine-readable code. Each subclass documents its possible values."""
+    """A machine-readable error code. Each subclass documents the possible values."""
 
     facts: dict[str, object]
-    """Structured details about the error, by name."""
+    """Structured details about the error, keyed by name."""
 
     _load: object = None
-    """The load that the callee reported with the error (`rpc.messages.LoadReport`), if any."""
+    """The load report (`rpc.messages.LoadReport`) that the callee sent with the error, if any."""
 
     _origin: Literal["application", "microos", "request"]
-    """Who created the error, which decides what a handler's caller sees (`service/_serving.py`)."""
+    """Where the error originated. If it escapes from a handler, this determines which error the
+    caller receives (`service/_serving.py`).
+    """
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
-        # Not in `__init__`, which subclasses such as dataclasses replace without calling it.
+        # This can't be done in `__init__`, because subclasses such as dataclasses override it
+        # without calling the base class.
         error = super().__new__(cls, *args)
         creator = sys._getframe(1).f_globals.get("__name__", "")
         vars(error).update(
@@ -174,7 +178,7 @@ class OverloadedError(UnavailableError):
 
 
 class CircuitOpenError(UnavailableError):
-    """The call failed fast because every instance's circuit breaker is open.
+    """The call failed fast because the circuit breakers for all instances are open.
 
     `reason` is always `open`.
 
@@ -215,9 +219,9 @@ class RejectedError(MicroosError):
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
     ended) or `needed` (a voter can't leave); buckets also use `no_data_dir` and `bucket_kind`.
 
-    To reject a call, raise this class or your own subclass from a handler. The caller receives the
-    subclass with its attributes if it has imported it, and otherwise the nearest base class that it
-    has imported.
+    To reject a call, raise this class or your own subclass from a handler. If the calling process
+    has imported your subclass, the error is re-raised there with its type and attributes intact.
+    Otherwise, it is raised as the nearest base class that the process has imported.
 
     Example:
         >>> stock = microos.Service("stock")
@@ -235,7 +239,7 @@ class RejectedError(MicroosError):
 
 
 class UnauthorizedError(RejectedError):
-    """The caller could not be authenticated, or is not authorized to do this.
+    """The caller could not be authenticated, or is not authorized to perform the operation.
 
     `reason` is `unauthenticated`, `forbidden` or `no_token`, or one of the OAuth 2 error codes
     `invalid_client`, `invalid_grant`, `invalid_scope` and `unauthorized_client`.
@@ -292,10 +296,10 @@ class LimitError(RejectedError):
 class RemoteError(MicroosError):
     """The handler ran and failed, so it may have had side effects.
 
-    If it failed with a microos error, for example from a nested call or a lock, `__cause__` is a
-    copy of that error. `facts["type"]` names the original exception, and `facts["id"]` identifies
-    the callee's log record. `reason` is `handler`, or `caller` if the iterator that the caller was
-    streaming to the handler raised an exception.
+    If the handler failed with a microos error, for example from a nested call or a lock,
+    `__cause__` is a copy of that error. `facts["type"]` names the original exception, and
+    `facts["id"]` identifies the callee's log record. `reason` is `handler`, or `caller` if the
+    iterator that the caller was streaming to the handler raised an exception.
 
     Example:
         >>> math = microos.Service("math")
@@ -313,7 +317,7 @@ class RemoteError(MicroosError):
 
 
 class LeaseLostError(MicroosError):
-    """The lock was lost before its block exited, so another process may hold it by now.
+    """The lock was lost during its critical section, so another process may hold it by now.
 
     `reason` is `expired`, `revoked` or `stopping`.
 
@@ -394,9 +398,9 @@ class StorageError(MicroosError):
 class ShutdownError(MicroosError):
     """The node stopped before it had handed its data over to the remaining nodes.
 
-    It is raised when the `open()` block exits. The message names the data at risk and the cause,
-    and `reason` is `stalled` (`shutdown.stall_timeout`), `timeout` (`shutdown.drain_timeout`) or
-    `aborted`.
+    This error is raised when the `open()` block exits. The message names the data at risk and the
+    cause, and `reason` is `stalled` (`shutdown.stall_timeout`), `timeout`
+    (`shutdown.drain_timeout`) or `aborted`.
 
     Example:
         >>> async def main():
@@ -411,7 +415,7 @@ class ShutdownError(MicroosError):
 
 
 class SettingsError(MicroosError, ValueError):
-    """One or more settings are invalid. The message has a line for each.
+    """One or more settings are invalid. The message lists one error per line.
 
     Args:
         errors: One validation error for each invalid setting.
@@ -435,7 +439,7 @@ class SettingsError(MicroosError, ValueError):
 def _causes(error: MicroosError) -> Iterator[MicroosError]:
     """Yield an error followed by the chain of nested handler failures that caused it."""
     seen: list[MicroosError] = []
-    while not any(error is each for each in seen):  # Causes can form a cycle.
+    while not any(error is each for each in seen):  # Guard against cycles in the chain.
         seen.append(error)
         yield error
         if not (isinstance(error, RemoteError) and isinstance(error.__cause__, MicroosError)):

@@ -2,10 +2,11 @@
 
     preset  <  microos.toml  <  MICROOS_* environment  <  arguments          later wins
 
-A field's annotation gives its type and range, and its docstring describes it. Loading, validation,
-the commented TOML from `explain` and docs/settings.md all derive from these two.
+Each field's annotation defines its type and range, and its docstring describes it. Loading,
+validation, the commented TOML from `explain` and docs/settings.md are all driven by these
+annotations and docstrings.
 
-Creating a `Settings` object converts and validates each field on its own. The constraints between
+Creating a `Settings` object converts and validates each field in isolation. The constraints between
 fields are only checked by `validate`, which `load` and `microos.open` call, so you can build up
 settings in several steps.
 """
@@ -63,7 +64,7 @@ _FILE = "microos.toml"
 
 _PREFIX = "MICROOS_"
 _CLI_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
-"""Environment variables that belong to the command line rather than to the settings."""
+"""Environment variables that configure the CLI, and are therefore ignored when loading settings."""
 
 _DEFAULT_BIND = "127.0.0.1:0"
 _DEFAULT_CLUSTER = "local"
@@ -106,13 +107,13 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """
 
     probe_interval: _Seconds = 1.0
-    """Seconds between probes, called T below. Lower values detect failures sooner but generate more
-    traffic.
+    """Seconds between probes, referred to as T in other settings. Lower values detect failures
+    sooner but generate more traffic.
     """
 
     probe_timeout_min: _Seconds = 0.02
-    """The minimum probe timeout in seconds. While this node's event loop is lagging, the maximum
-    applies instead.
+    """The minimum probe timeout in seconds. While this node's event loop is lagging,
+    `probe_timeout_max` is used instead.
     """
 
     probe_timeout_max: _Seconds = 0.5
@@ -124,7 +125,9 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """The number of members asked to probe indirectly after a missed ack (k in the SWIM paper)."""
 
     verifiers: _Count = 6
-    """The number of members (its nearest predecessors) that immediately probe a new suspect."""
+    """The number of members that immediately probe a newly suspected member. The suspect's nearest
+    predecessors are chosen for this.
+    """
 
     suspicion_factor: _Factor = 4.0
     """The suspicion multiplier, as memberlist calls it. The minimum suspicion timeout for n members
@@ -132,8 +135,9 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """
 
     refused_wait: _Seconds = 0.2
-    """Seconds that a suspect has to refute, counted from its first refused connection, once other
-    members have confirmed that it refuses connections. After that, it is declared dead.
+    """Seconds that a suspected member is given to refute the suspicion once other members have
+    confirmed that it refuses connections. The time is measured from the first refused connection;
+    when it runs out, the member is declared dead.
     """
 
     retransmit_factor: _Number = 3
@@ -142,13 +146,13 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """
 
     eager_delay: _Delay = 0.002
-    """Seconds that a new update is delayed so that it can be batched with others."""
+    """Seconds to delay a new gossip update so that it can be batched with other updates."""
 
     gossip_interval: _Seconds = 0.2
-    """Seconds between retransmissions of an update."""
+    """Seconds between retransmissions of a gossip update."""
 
     gossip_fanout: _Number = 3
-    """The number of members that each transmission is sent to."""
+    """The number of members that receive each gossip transmission."""
 
     full_sync_interval: _Seconds = 300.0
     """Seconds between full membership exchanges (anti-entropy), which repair lost updates."""
@@ -160,13 +164,13 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """Seconds between attempts to reach a dead member or an unresponsive seed."""
 
     reconnect_timeout: _Seconds = 86_400.0
-    """Seconds for which dead and departed members stay in the member table."""
+    """Seconds for which dead and departed members are retained in the member table."""
 
     leave_timeout: _Delay = 1.0
     """Seconds that a leaving node waits for other members to notice its departure."""
 
     datagram_size: _DatagramSize = 1200
-    """The maximum UDP payload in bytes. Every IPv6 path can carry 1,232."""
+    """The maximum UDP payload in bytes. Every IPv6 path supports at least 1,232 bytes."""
 
 
 class RaftSettings(Section, frozen=True, kw_only=True):
@@ -179,13 +183,15 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     """
 
     election_timeout_max: _Seconds = 1.0
-    """The upper bound of the election timeout in seconds, called E below. Each timeout is drawn
-    from [E/2, E); for comparison, etcd uses 1 to 2 seconds. The timeout is extended up to eightfold
-    on disks where fsync takes longer than E/8.
+    """The upper bound of the election timeout in seconds, referred to as E in other settings. Each
+    timeout is drawn from [E/2, E); for comparison, etcd uses 1 to 2 seconds. The timeout is
+    extended up to eightfold on disks where fsync takes longer than E/8.
     """
 
     heartbeat_interval: _Seconds = 0.125
-    """Seconds between the leader's heartbeats. Must be at most E/8."""
+    """Seconds between the leader's heartbeats. Must be at most an eighth of
+    `raft.election_timeout_max`.
+    """
 
     append_entries_max: _Number = 4096
     """The maximum number of log entries per append request."""
@@ -194,55 +200,57 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     """The maximum number of unacknowledged append requests per follower."""
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
-    """The maximum size in bytes of the leader's uncommitted entries. Beyond it, commands wait, and
-    fail with `OverloadedError` if they reach their deadline.
+    """The maximum size in bytes of the leader's uncommitted entries. Once this limit is reached,
+    new commands wait, and fail with `OverloadedError` if their deadline passes.
     """
 
     apply_bytes_max: _Number = 1024 * 1024
     """The maximum size in bytes of the committed entries that are queued for the state machines."""
 
     snapshot_after_entries: _Number = 20_000
-    """Take a snapshot after this many applied entries."""
+    """Take a snapshot after this many Raft log entries have been applied."""
 
     snapshot_after_bytes: _Number = 4 * 1024 * 1024
-    """Take a snapshot after the log has grown by this many bytes."""
+    """Take a snapshot after the Raft log has grown by this many bytes."""
 
     trailing_bytes: _Size = 8 * 1024 * 1024
-    """Bytes of log to keep in memory after a snapshot, so that slow followers can catch up. A
-    follower that lags further receives the snapshot instead.
+    """The number of bytes of the Raft log to retain in memory after a snapshot, so that slow
+    followers can catch up. A follower that falls further behind receives the snapshot instead.
     """
 
     voters: int = 0
     """The number of voters: 1, 3 or 5. With 0, the cluster uses 3 voters once it has three nodes,
-    and 5 once it has five.
+    and 5 voters once it has five nodes.
     """
 
     learners: _Number = 10
-    """The number of nodes that replicate the log without voting. Any further nodes are observers,
-    which stream the state from a replica, offer the same API, and replace replicas that are lost.
-    Fewer learners leave the leader more time for commands.
+    """The number of nodes that replicate the Raft log without voting. Any additional nodes become
+    observers, which stream the state from a log replica, offer the same API, and are promoted when
+    a replica is lost. Fewer learners reduce the replication load on the leader.
     """
 
     observer: bool = False
-    """Whether this node always remains an observer, so that it never replicates the log or votes.
-    Unlike a client, it still stores keys for the KV store. Workers that share a data directory set
-    this automatically.
+    """Whether this node always remains an observer, so that it never replicates the Raft log or
+    votes. Unlike a client node, an observer still stores keys for the KV store. Workers that share
+    a data directory set this automatically.
     """
 
     dead_after: _Seconds = 30.0
-    """Seconds after which a dead or stopped voter is replaced. Must be at least 10 × E."""
+    """Seconds after which a dead or stopped voter is replaced. Must be at least 10 times
+    `raft.election_timeout_max`.
+    """
 
     quiet: _Delay = 2.0
     """Seconds that a seed spends looking for an existing cluster before it bootstraps a new one."""
 
     evidence: bool = True
-    """Whether followers start an election immediately on evidence that the leader's process has
-    died, namely that its connection broke and a new one was refused.
+    """Whether followers start an election immediately when there is evidence that the leader's
+    process has died: the connection to the leader broke and an attempt to reconnect was refused.
     """
 
     @property
     def log_replicas(self) -> int:
-        """The maximum number of nodes that replicate the log, counting voters and learners."""
+        """The maximum number of nodes that replicate the Raft log, counting voters and learners."""
         return (self.voters or _VOTERS_MAX) + self.learners
 
 
@@ -256,21 +264,23 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
     """
 
     files: tuple[str, ...] = ()
-    """TOML, JSON or YAML files that contain config documents, which are reloaded when they change.
-    Later files override earlier ones, and the cluster's documents override them all. YAML requires
-    the `yaml` extra.
+    """TOML, JSON or YAML files that contain config documents. The files are reloaded when they
+    change. Later files override earlier ones, and the cluster's documents override them all. YAML
+    requires the `yaml` extra.
     """
 
     url: _Url = ""
-    """The URL of a JSON or TOML document with the same structure. It overrides the files."""
+    """The URL of a JSON or TOML document that is structured like the `files`, and takes precedence
+    over them.
+    """
 
     url_interval: _Seconds = 30.0
     """Seconds between polls of `url`."""
 
     values: _Assignments = None
     """Assignments that override the cluster's values, such as `orders.limits.per_minute=100`. Each
-    is parsed as the type passed to `config.value`; without a type, it is parsed as JSON or else
-    taken as a string. They are usually set with variables such as
+    value is parsed as the type passed to `config.value`; without a type, it is parsed as JSON or
+    else taken as a string. They are usually set with variables such as
     MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are redacted when settings are printed, but
     `microos config get` shows them.
     """
@@ -286,16 +296,18 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     """
 
     ttl: _Seconds = 15.0
-    """The default lock TTL: how many seconds a lock outlives an unresponsive holder. Must be at
-    least 2 × E.
+    """The default lock TTL: the number of seconds that a lock outlives an unresponsive holder. Must
+    be at least twice `raft.election_timeout_max`.
     """
 
     wait: _Wait = 15.0
-    """The default lock timeout, in seconds. Use 0 to try once, or inf to wait forever."""
+    """The default number of seconds to wait for a lock. Use 0 to try only once, or inf to wait
+    indefinitely.
+    """
 
     command_ttl: _Seconds = 60.0
-    """The TTL in seconds of the session that a node uses for commands other than locks. Must be at
-    least 2 × E.
+    """The TTL in seconds of the session through which a node submits all commands other than lock
+    operations. Must be at least twice `raft.election_timeout_max`.
     """
 
 
@@ -314,7 +326,7 @@ class EventSettings(Section, frozen=True, kw_only=True):
     backend: _Backend = ""
     """The URL of a Redis server to store events in, such as `redis://HOST:PORT/0`. It must be the
     same on all nodes, including clients, and requires the `redis` extra. If empty, events are
-    stored in the Raft log. It is never printed, because it may contain a password.
+    stored in the Raft log. The URL is never printed, because it may contain a password.
     """
 
 
@@ -362,7 +374,9 @@ class RingSettings(Section, frozen=True, kw_only=True):
     """
 
     participate: bool = True
-    """Whether this node stores keys. If false, it can still use the keys stored on other nodes."""
+    """Whether this node stores keys. If false, it can still access the keys stored on other
+    nodes.
+    """
 
     weight: _Weight = 1
     """This node's relative share of the keys. Doubling the weight doubles its share."""
@@ -380,14 +394,14 @@ class RingSettings(Section, frozen=True, kw_only=True):
     """
 
     batch_window_max: _Seconds = 2.0
-    """The maximum batching delay in seconds while changes keep arriving, which is also the minimum
-    interval between ring epochs.
+    """The maximum batching delay in seconds while membership changes keep arriving. This is also
+    the minimum interval between ring epochs.
     """
 
     replace_after: _Seconds = 10.0
-    """Seconds after which a dead node's keys are re-replicated to other nodes. It takes longer
-    while the leader itself is unhealthy. Lower values move data even after brief outages, and
-    higher values leave keys under-replicated for longer.
+    """Seconds after which a dead node's keys are re-replicated to other nodes. The delay is
+    extended while the leader itself is unhealthy. Lower values move data even after brief outages,
+    and higher values leave keys under-replicated for longer.
     """
 
 
@@ -401,27 +415,27 @@ class KvSettings(Section, frozen=True, kw_only=True):
     """
 
     timeout: _Seconds = 5.0
-    """The default timeout for an operation, in seconds."""
+    """The default timeout for KV store operations, in seconds."""
 
     memory: _Memory = 256 * 1024 * 1024
     """The memory limit in bytes for the keys and tombstones stored on this node. A put that would
-    exceed it is rejected; a delete is only rejected if the key has no value.
+    exceed the limit is rejected, but deleting an existing key is always allowed.
     """
 
     durable_quota: _Quota = limits.KV_DURABLE_QUOTA
-    """The combined quota in bytes for all durable buckets, up to 128 MiB. Each key counts about 220
-    bytes on top of its name and value. The Raft leader's setting applies to the whole cluster, so
-    set it on every node that can vote. Lowering it never removes data.
+    """The combined quota in bytes for all durable buckets, up to 128 MiB. Each key incurs about 220
+    bytes of overhead in addition to its name and value. The Raft leader's setting applies to the
+    whole cluster, so set it on every node that can vote. Lowering the quota never removes data.
     """
 
     require_data_dir: bool = True
-    """Whether durable buckets reject writes unless the voters have data directories. Turn it off
+    """Whether durable buckets reject writes unless the voters have data directories. Disable this
     only in tests, as `microos.testing` does.
     """
 
     compare_interval: _Seconds = 5.0
     """Seconds between anti-entropy rounds, in which this node compares its keys with another
-    replica's. Lower values repair unread keys sooner. Each round sends 8 KiB.
+    replica's. Lower values speed up the repair of keys that are never read. Each round sends 8 KiB.
     """
 
     transfer_rate: _Rate = 32 * 1024 * 1024
@@ -436,9 +450,10 @@ class KvSettings(Section, frozen=True, kw_only=True):
     """
 
     tombstone_window: _Seconds = 3600.0
-    """Seconds for which the tombstone of a deleted or expired key is retained, or less while
-    tombstones use more than 5% of `memory`. Lower values save memory; higher values preserve older
-    writes made at consistency level `one` on the minority side of a network partition.
+    """Seconds for which the tombstone of a deleted or expired key is retained. The window is
+    shortened while tombstones use more than 5% of `memory`. Lower values save memory; higher values
+    preserve older writes made at consistency level `one` on the minority side of a network
+    partition.
     """
 
 
@@ -455,9 +470,9 @@ class RpcSettings(Section, frozen=True, kw_only=True):
     """The default call timeout in seconds, used if neither the caller nor the endpoint sets one."""
 
     threads: _Number = 40
-    """The size of the thread pool for `def` handlers; further calls wait for a free thread. Each
-    nesting depth has a pool of this size, so that nested calls can't deadlock, and streaming
-    handlers have separate pools.
+    """The size of the thread pool for `def` handlers; further calls wait for a free thread. A
+    separate pool of this size is used for each level of call nesting, so that nested calls can't
+    deadlock, and streaming handlers have separate pools.
     """
 
     idle: _Seconds = 300.0
@@ -482,8 +497,8 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
 
     grace_period: _Delay = 25.0
     """The total number of seconds that a stopping node waits for calls, event handlers, leader
-    tasks and lock blocks to finish. A lease whose code runs longer expires instead of being
-    released.
+    tasks and critical sections to finish. If the code that holds a lease is still running after
+    that, the lease is left to expire instead of being released.
     """
 
     drain_timeout: _Delay | None = None
@@ -492,7 +507,7 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     """
 
     stall_timeout: _Seconds = 30.0
-    """Seconds without any progress after which a stopping node gives up handing over its data."""
+    """Seconds without progress after which a stopping node abandons the data handover."""
 
 
 class TraceSettings(Section, frozen=True, kw_only=True):
@@ -513,8 +528,8 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     """Traces of requests that take at least this many seconds are stored regardless of sampling."""
 
     rate: _Count = 2
-    """The maximum number of traces that a node stores per second, after a burst of ten. Each takes
-    about 2 KB. Use 0 to store none.
+    """The maximum number of traces that a node stores per second, after a burst of ten. Each trace
+    occupies about 2 KB. Use 0 to disable trace storage.
     """
 
     ttl: _Seconds = 3600.0
@@ -539,7 +554,7 @@ class Settings(Section, frozen=True, kw_only=True):
     given as a mapping.
 
     Raises:
-        SettingsError: If any values are invalid for their fields. It lists all of them.
+        SettingsError: If any values are invalid. The error lists all of them.
 
     Example:
         >>> settings = microos.Settings.local(name="orders-1", ring={"participate": False})
@@ -550,7 +565,8 @@ class Settings(Section, frozen=True, kw_only=True):
     name: str = ""
     """The node's human-readable name, which must be unique among live members. If empty, it is
     `node-` followed by the first four digits of the node ID. Clients always append those digits,
-    because an application's workers share their settings.
+    because all of an application's workers share the same settings and would otherwise have the
+    same name.
     """
 
     bind: str = _DEFAULT_BIND
@@ -562,14 +578,14 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     seeds: tuple[str, ...] = ()
-    """The HOST:PORT addresses of a few nodes in the cluster. Use the same list on every node. If it
-    is empty, the node bootstraps a new cluster.
+    """The HOST:PORT addresses of a few nodes in the cluster. Use the same list on every node. If
+    the list is empty, the node bootstraps a new cluster.
     """
 
     bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
-    """Who bootstraps a new cluster if none exists: a majority of the seeds (`seeds`), this node
-    alone (`solo`), or never this node (`join`). With `tokens`, this node bootstraps alone, and
-    other machines join with a `join_token` instead of a secret.
+    """How a new cluster is bootstrapped if none exists: by a majority of the seeds (`seeds`) or by
+    this node alone (`solo`). With `join`, this node never bootstraps a cluster. With `tokens`, this
+    node bootstraps alone, and other machines join with a `join_token` instead of a secret.
     """
 
     cluster: str = _DEFAULT_CLUSTER
@@ -578,26 +594,28 @@ class Settings(Section, frozen=True, kw_only=True):
     secret: _Secret = None
     """The cluster secret, which encrypts and authenticates all traffic. Generate it with `microos
     keygen` and set it with MICROOS_SECRET. It is required unless `bind` is a loopback address, and
-    is never printed. To rotate it, list several secrets separated by commas: the first encrypts,
-    and all of them decrypt.
+    is never printed. To rotate it, list several secrets separated by commas: the first is used for
+    encryption, and all of them are accepted for decryption.
     """
 
     join_token: _Secret = None
     """A join token from `microos cluster token`, which takes the place of `seeds`, `cluster` and
-    `secret`. Restarting with the same `data_dir` doesn't consume it again. It is never printed.
+    `secret`. Restarting with the same `data_dir` doesn't consume the token again. The token is
+    never printed.
     """
 
     client: bool = False
-    """Whether this node runs in client mode: it stores no keys, never votes and holds no log, and
-    members forget it as soon as it stops. Use it for scripts, and for services that rely on
-    dedicated nodes. `bootstrap`, `data_dir` and the port of `bind` are then ignored.
+    """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
+    replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
+    mode for scripts, and for services that rely on dedicated nodes. Clients ignore `bootstrap`,
+    `data_dir` and the port of `bind`.
     """
 
     data_dir: Path | None = None
-    """The directory for the node's identity, log and snapshots. If it is not set, they are kept in
-    memory and the node joins as a new member after each restart. An application's workers can share
-    the directory; together they form one member with one vote, which uses `name` and the port of
-    `bind`.
+    """The directory for the node's identity, Raft log and snapshots. If it is not set, they are
+    kept in memory and the node joins as a new member after each restart. An application's workers
+    can share the directory; together they form one member with one vote, which uses `name` and the
+    port of `bind`.
     """
 
     leave_on_stop: bool = False
@@ -685,7 +703,8 @@ class Settings(Section, frozen=True, kw_only=True):
                 and to `lan` otherwise.
 
         Raises:
-            SettingsError: If any settings are invalid. It lists the errors from all sources.
+            SettingsError: If any settings are invalid. The error lists the problems found in all
+                sources.
 
         Example:
             >>> settings = microos.Settings.load(environment={"MICROOS_RPC__TIMEOUT": "2"})
@@ -703,7 +722,7 @@ class Settings(Section, frozen=True, kw_only=True):
         bind = given.get("bind", SourcedValue(_DEFAULT_BIND, "default"))
         if "join_token" in given and bind.source == "default":
             # Listen on the interface that routes to the token's address. Connecting a UDP socket
-            # reveals it without sending anything.
+            # identifies that interface without sending any packets.
             from socket import SOCK_DGRAM, getaddrinfo, socket
 
             with suppress(ValueError, OSError):  # Validation reports a malformed token later.
@@ -723,17 +742,17 @@ class Settings(Section, frozen=True, kw_only=True):
         """Return a copy of these settings with some fields changed.
 
         Args:
-            changes: The new field values. A section that is given as a mapping keeps its other
-                fields.
+            changes: The new field values. If you pass a mapping for a section, the fields that it
+                omits are left unchanged.
 
         Raises:
-            SettingsError: If any values are invalid for their fields. It lists all of them.
+            SettingsError: If any values are invalid. The error lists all of them.
         """
         settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
         return settings
 
     def _for_client(self, environment: Mapping[str, str]) -> "Settings":
-        """Adapt these settings to client mode. Without seeds, a client joins MICROOS_NODE."""
+        """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set."""
         seeds = self.seeds
         if not seeds:
             seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
@@ -770,7 +789,7 @@ class Settings(Section, frozen=True, kw_only=True):
         """Check the addresses, the secrets and the constraints between fields.
 
         Raises:
-            SettingsError: If any checks fail. It lists all of the failures.
+            SettingsError: If any checks fail. The error lists all of the failures.
         """
         errors = self._validation_errors()
         if errors:
@@ -788,7 +807,7 @@ class Settings(Section, frozen=True, kw_only=True):
 
 
 _FIELD_TYPES = field_types(Settings)
-"""The type of every field, by dotted name."""
+"""The type of every field, keyed by its dotted name."""
 
 _REMOVED = (
     *("raft.pre_vote", "raft.check_quorum", "raft.append_bytes_max", "raft.inflight_bytes_max"),
@@ -857,7 +876,7 @@ _PRESETS: dict[str, dict[str, Any]] = {
 }
 
 
-# Loading. Every source yields values by dotted name, which are then validated in one place.
+# Loading. Each source produces values keyed by dotted name, which are then validated in one place.
 
 
 def _from_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedValue]:
@@ -876,9 +895,9 @@ def _from_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedV
             )
         return found
     except OSError as error:
-        errors.append(f"settings file {file}: expected a readable file, got {error.strerror}")
+        errors.append(f"settings file {file}: cannot be read: {error.strerror}")
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
-        errors.append(f"settings file {file}: expected TOML, got {error}")
+        errors.append(f"settings file {file}: invalid TOML: {error}")
     return {}
 
 
@@ -890,7 +909,8 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
             name = variable.removeprefix(_PREFIX).lower().replace("__", ".", 1)
             value: Any = environment[variable]
             if name.startswith("config.") and "__" in name:
-                # This sets a config value, since the section's own settings aren't nested.
+                # `ConfigSettings` has no nested fields, so this variable must be setting a config
+                # value.
                 path = name.removeprefix("config.").replace("__", ".")
                 assignments.append(f"{path}={value}")
                 continue
@@ -976,7 +996,7 @@ def _validate_node(settings: Settings) -> Iterator[str]:
             )
     if settings.ring.zone and not all(settings.ring.zone.split("/")):
         yield (
-            "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a', with no part empty, "
+            "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a', with no empty segments, "
             f"got {settings.ring.zone!r}"
         )
     for name, address in (("bind", settings.bind), *(("seeds", seed) for seed in settings.seeds)):
@@ -997,7 +1017,7 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         if count > 1:
             yield f"seeds: expected each address once, got {seed!r} {count} times"
     if len(settings.seeds) > _SEEDS_MAX:
-        yield f"seeds: expected at most {_SEEDS_MAX}, got {len(settings.seeds)}; a few are enough"
+        yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(settings.seeds)}"
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
         yield "bootstrap: `join` requires seeds to find the cluster; set seeds"
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
@@ -1048,7 +1068,7 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
     if is_loopback(settings.bind):
         return
     # This address is reachable from other machines, which could read and forge unencrypted traffic.
-    # Nodes from other clusters that use the default label would also join by accident.
+    # Nodes from other clusters that use the default label could also join this cluster by accident.
     if settings.secret is None and not settings._uses_tokens:
         yield (
             f"bind: listening on the non-loopback address {host} requires a cluster secret; "
@@ -1093,7 +1113,7 @@ def _validate_token(text: str) -> Iterator[str]:
 
 def _parse_token(text: str) -> Any:
     """Parse a `JoinToken`, raising `ValueError` if it is malformed."""
-    from microos._security.join_token import parse_token  # Rarely needed.
+    from microos._security.join_token import parse_token  # Imported lazily.
 
     return parse_token(text)
 

@@ -72,12 +72,12 @@ def test_file_in_the_working_directory_is_read(
 
 
 def test_missing_file_is_a_validation_error(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="expected a readable file, got No such file"):
+    with pytest.raises(SettingsError, match="cannot be read: No such file"):
         Settings.load(tmp_path / "none.toml", {})
 
 
 def test_invalid_toml_is_a_validation_error(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="expected TOML"):
+    with pytest.raises(SettingsError, match="invalid TOML"):
         load("bind = ", tmp_path)
 
 

@@ -1,1 +1,1 @@
-"""The `Node` object, and how a process opens, backs up and recovers one."""
+"""The `Node` class, and the functions that open, back up and recover a node."""

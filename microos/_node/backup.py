@@ -5,8 +5,9 @@
 
 A backup contains the config with its history and audit trail, accounts, policy rules and durable
 buckets, and optionally the events and their consumer offsets. Sessions, locks and the ring belong
-to running processes, so they aren't backed up and a restored cluster keeps its own. The new epoch
-is higher than the backup's, which keeps fencing tokens above those of the lost cluster.
+to running processes, so they aren't backed up and are unaffected by a restore. The new epoch is
+higher than the backup's epoch, which ensures that new fencing tokens exceed any that the original
+cluster issued.
 
 The file uses the checksummed snapshot format (`_storage/snapshot.py`). Its first chunk is a
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
@@ -55,7 +56,7 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):
-    """A closed event chunk that the state refers to."""
+    """A closed chunk of the event log that the backed-up state refers to."""
 
     name: str
     data: bytes
@@ -95,7 +96,7 @@ async def backup(
     if not has_log and not buckets.names:
         empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
         state += empty.snapshot_only(BUCKET_MACHINES)
-    elif not has_log and stale:  # The last resort if every log replica has been lost.
+    elif not has_log and stale:  # A last resort for when all Raft log replicas have been lost.
         node.telemetry.emit("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:
         raise UnavailableError(
@@ -124,7 +125,7 @@ async def backup(
 
 
 async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float) -> None:
-    """Replace the cluster's data with a backup's, in a new epoch. See `Node.restore`."""
+    """Replace the cluster's data with that of a backup, in a new epoch. See `Node.restore`."""
     try:
         mark, header, chunks = await node.runtime.work(partial(_decode_backup, node, data))
         files = [_decode_file(chunk) for chunk in chunks[header.state :]]
@@ -136,7 +137,7 @@ async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
-        reason = "it is damaged; use another one" if error.reason == "damaged" else error
+        reason = "it is damaged; use a different backup" if error.reason == "damaged" else error
         raise RejectedError(
             f"the backup cannot be restored; nothing was changed: {reason}"
         ) from error
@@ -149,14 +150,15 @@ def _decode_backup(
     if not data.startswith(MAGIC):
         if node.keyring is None:
             raise DecryptionError(
-                "it is encrypted or damaged; start the nodes with its secret and label"
+                "it is encrypted or damaged; start the nodes with the secret and cluster label "
+                "that the backup was taken with"
             )
         try:
             data = node.keyring.decrypt_value(data)
         except DecryptionError as error:
             raise DecryptionError(
                 "it was encrypted with a different secret or cluster label; start the nodes with "
-                "the original ones"
+                "the original secret and label"
             ) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     return mark, _decode_header(first), tuple(chunks)

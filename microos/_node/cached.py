@@ -55,22 +55,25 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done_co:
         """Invalidate the cached result for these arguments, cluster-wide.
 
-        Once this returns, no new call gets a result whose computation started before it was called.
-        For a method, call it through the class: `Shop.price.invalidate(shop, "book")`.
+        Once this returns, subsequent calls never receive a result whose computation started before
+        the invalidation. To invalidate a cached method, access it through the class:
+        `Shop.price.invalidate(shop, "book")`.
 
         Args:
             args: The positional arguments of the call to invalidate.
-            kwargs: Its keyword arguments.
+            kwargs: The keyword arguments of that call.
 
         Raises:
-            UnavailableError, UncertainError: If the store failed, in which case the result may
-                still be cached. It is safe to retry, as it is after a cancellation.
+            UnavailableError, UncertainError: If the KV store operation failed, in which case the
+                result may still be cached. It is safe to retry after these errors, and after a
+                cancellation.
         """
 
     def clear(self) -> Done_co:
-        """Invalidate all of the function's results, in time proportional to their number.
+        """Invalidate all of the function's cached results.
 
-        It returns once they have been removed, and raises the same errors as `invalidate`.
+        This takes time proportional to the number of results, and returns once they have all been
+        removed. It raises the same errors as `invalidate`.
         """
 
     @overload
@@ -106,12 +109,12 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
     function gains `invalidate(*args, **kwargs)` and `clear()` methods.
 
     To prevent a cache stampede, only one caller in the cluster runs the function for a given set of
-    arguments, while the others wait for its result. Every caller, including that one, gets a copy
-    that is decoded according to the return annotation. Exceptions aren't cached: if the function
-    raises, or its result can't be stored, the waiting callers all run it concurrently. If the
-    caller that is running it is cancelled, one of the others takes over. Under memory pressure, the
-    least recently used results are evicted, and if the store fails, each caller runs the function
-    itself.
+    arguments, while the others wait for its result. Every caller, including the one that ran the
+    function, receives a copy of the result, decoded according to the return annotation. Exceptions
+    aren't cached: if the function raises, or its result can't be stored, the waiting callers all
+    run it concurrently. If the caller that is running the function is cancelled, one of the waiting
+    callers takes over. Under memory pressure, the least recently used results are evicted, and if
+    the KV store fails, each caller runs the function itself.
 
     The cache uses `microos.current_node()`. A cached `def` function blocks, so call it from a
     thread.
@@ -123,9 +126,9 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
             running the function itself. Defaults to 30.
         name: Functions with the same name share their results. It defaults to the module and
             qualified name, such as `shop.weather`. An unnamed closure or bound method shares
-            results only with those that captured the same immutable values. If it captured anything
-            else, or is a lambda, its results are private, although `invalidate` and `clear` still
-            reach those of all workers.
+            results only with instances that captured the same immutable values. If it captured
+            anything else, or is a lambda, its results are private, although `invalidate` and
+            `clear` still apply to all workers.
 
     Raises:
         TypeError: If the return type isn't supported. Calling the function also raises it if an
@@ -173,7 +176,8 @@ def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> tuple[
     async def call(*args: Any, **kwargs: Any) -> Any:
         with results.lookup(args, kwargs) as (node, lookup):
             while (data := await _in_node(node, lookup.find())) is not None:
-                with suppress(Exception):  # It may come from another version of the application.
+                # The entry may have been written by another version of the application.
+                with suppress(Exception):
                     return results.codec.decode(data)
             data = results.codec.encode(await function(*args, **kwargs), results.name)
             await _in_node(node, lookup.store(data))
@@ -209,8 +213,8 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     if node._portal.is_in_node_thread():
         return await coroutine
-    # The node's own front end won't do, because async Django and Flask views have a blocking node.
-    # The import is deferred because trio applications don't need asyncio.
+    # We can't use the node's own front end, because async Django and Flask views use a blocking
+    # node. The import is deferred because trio applications don't need asyncio.
     from microos._portal.event_loop import run_from_any_loop
 
     result: R = await run_from_any_loop(node._portal, coroutine)
@@ -218,7 +222,7 @@ async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
 
 
 class _CachedResults:
-    """One cached function's codec, key scheme and per-node caches."""
+    """The codec, key scheme and per-node caches of one cached function."""
 
     def __init__(self, function: Callable[..., Any], name: str, ttl: float, timeout: float) -> None:
         if not (name or hasattr(function, "__qualname__")):
@@ -241,7 +245,8 @@ class _CachedResults:
     def codec(self) -> Codec[Any]:
         hint = self._signature.return_annotation
         names = getattr(self._function, "__globals__", {}) | _free_variables(self._function)
-        # Only this annotation is evaluated, because others may need imports under TYPE_CHECKING.
+        # Evaluate only the return annotation, because the others may refer to names that are
+        # imported under TYPE_CHECKING.
         annotated = SimpleNamespace(
             __annotations__={"return": Any if hint is inspect._empty else hint},
             __globals__=names,
@@ -262,7 +267,10 @@ class _CachedResults:
         return cache.clear(key) if self._suffix else cache.invalidate(key)
 
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Return a call's key, minus the suffix. Positional and keyword forms give the same key."""
+        """Return a call's cache key, without the suffix.
+
+        The key is the same whether arguments are passed by position or by keyword.
+        """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         try:
@@ -276,8 +284,9 @@ class _CachedResults:
     def lookup(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Iterator[tuple[Node, CacheLookup]]:
-        """Yield the node and the lookup for a call, and release its claim if the call fails."""
-        # Raise a deferred type error here, where it can't pass for an undecodable value.
+        """Yield the node and the cache lookup for a call, releasing the claim if the call fails."""
+        # Resolve the codec now, so that an unsupported return type isn't mistaken for a corrupt
+        # cache entry later.
         _ = self.codec
         key, node = self.key_of(args, kwargs), handle_of(current_node())
         lookup = CacheLookup(self.cache_of(node), key + self._suffix)
@@ -294,22 +303,23 @@ class _CachedResults:
 
 
 def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:
-    """Return the prefix and the suffix for the keys of a function without `name=`.
+    """Return the cache key prefix and suffix for a function that was cached without `name=`.
 
     A random suffix keeps results private, while other workers can still invalidate them by prefix.
     """
     captured = _captured_by(function)
     if captured is not None:
         with suppress(TypeError):
-            hash(captured)  # The current contents of a mutable object don't identify it.
+            hash(captured)  # Reject mutable objects, whose contents don't identify them.
             return fingerprint(captured)[:16], b""
     return b"private:", os.urandom(16)
 
 
 def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
-    """Return what distinguishes a function from others with the same qualified name, if known.
+    """Return the captured state that distinguishes functions with the same name, if known.
 
-    `functools.wraps` gives every decorator layer that name, so each layer's closure counts.
+    `functools.wraps` copies the qualified name to every decorator layer, so the closure of each
+    layer must be included.
     """
     state: list[object] = []
     layer: Any = function

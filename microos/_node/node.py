@@ -81,8 +81,8 @@ class Node(Handle):
     """This process's membership in a cluster, and the entry point to every feature.
 
     Don't instantiate this class; get a node from `microos.open`, `microos.aio.open` or
-    `microos.blocking.open`. The methods are the same in all three front ends, except that they
-    block instead of being awaited in the last one.
+    `microos.blocking.open`. The methods are the same in all three front ends, except that the
+    `microos.blocking` methods block instead of returning awaitables.
 
     Example:
         >>> _ = await node.kv.bucket("greetings").put("en", "hello")
@@ -179,7 +179,8 @@ class Node(Handle):
             executor=adapter.run_function,
         )
         names = [service.name for service in services]
-        # Use the configured name: no document could anticipate a client's random suffix.
+        # Use the configured name, because a client's actual name has a random suffix that no scoped
+        # config document could match.
         scopes = [*names, settings.name] if settings.name else names
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
         self.sync = Sync(kernel, settings.sync, kernel.name)
@@ -233,7 +234,7 @@ class Node(Handle):
         return (QueueStatistics("portal.requests", size, bound, "wait", 0),)
 
     def _announce(self) -> None:
-        """Announce the services. The node must have started."""
+        """Announce this node's services to the cluster. The node must already be started."""
         for record in service_records(self._services):
             self.discovery.announce(
                 record.name,
@@ -306,8 +307,8 @@ class Node(Handle):
             timeout: The total number of seconds for all attempts. Defaults to the endpoint's
                 timeout, or else to `rpc.timeout`; streaming calls have no limit by default. Inside
                 a handler, it is capped by the caller's remaining deadline.
-            key: An affinity key. Calls with the same key go to the same instance for as long as it
-                is usable.
+            key: An affinity key. Calls with the same key are routed to the same instance for as
+                long as it is usable.
             node: Only call the node with this name or ID.
             version: Only call instances of this version.
             labels: Only call instances that have all of these labels.
@@ -325,7 +326,7 @@ class Node(Handle):
             UncertainError: If the handler may have run. Retry only idempotent calls.
             RejectedError: If the arguments were rejected or the caller was denied.
             RemoteError: If the handler raised an exception.
-            TypeError: If one of this method's own arguments has the wrong type.
+            TypeError: If an option such as `timeout` or `key` has the wrong type.
 
         Example:
             >>> greeter = microos.Service("greeter")
@@ -348,7 +349,7 @@ class Node(Handle):
         if stream is not None:
             call = partial(call_with_arguments, contract.name, stream, contract.encode_item, call)
         if self._has_middleware:
-            # Middleware sees decoded values, so the router has to do the encoding.
+            # Middleware operates on decoded values, so leave the encoding to the router.
             call = partial(call, contract, values)
         elif contract.yields:
             call = partial(call, contract.encoded, (contract.encode(values),))
@@ -386,7 +387,7 @@ class Node(Handle):
 
         Args:
             timeout: Seconds to wait for a unary result.
-            lasts: The maximum duration of a stream, in seconds.
+            stream_timeout: The maximum duration of a stream, in seconds.
         """
         service, _, function = endpoint.rpartition(".")
         yields = "yields" in (self.discovery.schema(service, function) or {})
@@ -433,11 +434,12 @@ class Node(Handle):
         In a service, declare a handler with `Service.on` instead.
 
         Args:
-            patterns: Topic patterns, in which `*` matches one segment and `**` any number.
-            type: The type to decode messages as. Those that don't match are logged and dropped. By
-                default, any value is accepted.
-            group: If set, each message goes to only one of the subscribers with this group name. By
-                default, this subscriber receives every message.
+            patterns: Topic patterns, in which `*` matches one segment and `**` matches any number
+                of segments.
+            type: The type to decode messages as. Messages that don't match this type are logged and
+                dropped. By default, any value is accepted.
+            group: If set, each message is delivered to only one of the subscribers with this group
+                name. By default, this subscriber receives every message.
 
         Example:
             >>> async with node.subscribe("order.*", type=str) as messages:
@@ -450,7 +452,7 @@ class Node(Handle):
 
     @property
     def id(self) -> str:
-        """The node's ID as 32 hex digits. With a data directory, it survives restarts."""
+        """The node's ID as 32 hex digits. It persists across restarts if `data_dir` is set."""
         return self._kernel.node_id
 
     @property
@@ -494,13 +496,14 @@ class Node(Handle):
     async def wait_ready(self, timeout: float = math.inf) -> None:
         """Wait until this node has joined the cluster, caught up, and received its data.
 
-        Its data consists of its KV replicas and its durable events, so a rolling deployment that
-        waits for this on each node loses nothing. The condition latches: once met, it stays met
-        even if a peer fails. Clients hold no data and skip it.
+        That data consists of the node's KV replicas and durable events, so a rolling deployment
+        that waits for each node to become ready doesn't lose any data. The data only has to arrive
+        once; a later peer failure doesn't reset that condition. Client nodes hold no data, so they
+        skip this step.
 
         By the time this returns, the node's durable subscribers have joined their consumer groups,
         and if it has a service account (`auth.client_id`), it has requested its first token.
-        Cancellation only ends the wait.
+        Cancelling the wait has no side effects.
 
         Args:
             timeout: Seconds to wait. There is no limit by default.
@@ -532,17 +535,17 @@ class Node(Handle):
     async def wait_failed(self) -> str:
         """Wait until a storage failure disables this node, and return the reason.
 
-        Cancellation only ends the wait.
+        Cancelling the wait has no side effects.
         """
         await self._kernel.readiness.failed.wait()
         return self._kernel.readiness.reason()
 
     async def leave(self) -> None:
-        """Decommission this node, as `microos leave` does. Exit the node's block afterward.
+        """Decommission this node, as `microos leave` does. Exit the `open()` block afterward.
 
         Exiting the block without this call merely stops the node, and a stopped voter with a data
-        directory keeps its Raft vote until `raft.dead_after` has passed. If the call is
-        cancelled, the node may already be draining, so you should still exit the block.
+        directory remains a Raft voter until `raft.dead_after` has passed. If the call is cancelled,
+        the node may already be draining, so you should still exit the block.
 
         Raises:
             ShutdownError: If the node left without handing over all of its data.
@@ -553,12 +556,12 @@ class Node(Handle):
 
     @any_thread
     def abort_shutdown(self) -> None:
-        """Make the node's shutdown stop waiting for running handlers and for the data handover.
+        """Cut the shutdown short, without waiting for running handlers or the data handover.
 
         Call it on a second SIGTERM or SIGINT if your application handles signals itself. It returns
-        immediately, is thread-safe, and can be called from a signal handler. If data is left
-        behind, the node's block raises `ShutdownError`. If the shutdown hasn't started yet, the
-        call takes effect when it does.
+        immediately, is thread-safe, and can be called from a signal handler. If any data hasn't
+        been handed over, the `open()` block raises `ShutdownError`. If the shutdown hasn't started
+        yet, the call takes effect when it does.
         """
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._kernel.shutdown.abort)
@@ -566,12 +569,12 @@ class Node(Handle):
     async def wait_left(self) -> None:
         """Wait until `microos leave` has decommissioned this node, after which you should exit.
 
-        Cancellation only ends the wait.
+        Cancelling the wait has no side effects.
         """
         await self._has_left.wait()
 
     def _confirm_left(self) -> None:
-        """Make `wait_left` return."""
+        """Wake any tasks that are blocked in `wait_left`."""
         self._has_left.set()
 
     async def backup(
@@ -585,8 +588,8 @@ class Node(Handle):
 
         Args:
             events: If true, include the durable events. Defaults to false.
-            stale: If true, back up this node's local state without confirming it with a quorum, for
-                when none is available. Defaults to false.
+            stale: If true, back up this node's local state without confirming it with a quorum. Use
+                this when the cluster has lost quorum. Defaults to false.
             timeout: Seconds to wait for a quorum. Defaults to 10.
 
         Raises:
@@ -595,7 +598,7 @@ class Node(Handle):
             LimitError: If the events are too large for a backup.
             RejectedError: If this node is a client.
         """
-        from microos._node.backup import backup  # Rarely needed.
+        from microos._node.backup import backup  # Imported lazily.
 
         require_seconds("timeout", timeout)
         log = self._event_log()
@@ -607,9 +610,9 @@ class Node(Handle):
     async def restore(self, data: bytes, *, timeout: float = 30.0) -> None:
         """Replace the cluster's data with a backup from this cluster or another one.
 
-        Locks and in-memory buckets are unaffected, and fencing tokens continue above all earlier
-        ones. Changes that other nodes make during the restore are lost. If the call is cancelled,
-        the data may or may not have been replaced.
+        Locks and in-memory buckets are unaffected, and new fencing tokens are greater than all
+        earlier ones. Changes that other nodes make during the restore are lost. If the call is
+        cancelled, the data may or may not have been replaced.
 
         Args:
             data: A backup, as returned by `backup`.
@@ -622,7 +625,7 @@ class Node(Handle):
             RejectedError: If `data` is not a valid backup or was encrypted with a different secret,
                 or if this node is not a voter. Nothing was changed.
         """
-        from microos._node.backup import restore  # Rarely needed.
+        from microos._node.backup import restore  # Imported lazily.
 
         require_seconds("timeout", timeout)
         await restore(self._kernel, self._event_log(), data, timeout=timeout)
@@ -655,7 +658,7 @@ def current_node() -> Node:
     """Return the node that is running the current handler, or else the process's only open node.
 
     Raises:
-        RuntimeError: If no node is open, or if several are.
+        RuntimeError: If no node is open, or if more than one node is open.
     """
     node: Node = current.current_node()
     return node

@@ -56,7 +56,9 @@ CONNECT_TIMEOUT = 2.0
 """Seconds that `open` waits for the node to join its cluster."""
 
 SIBLING_TIMEOUT = 10.0
-"""Seconds that a worker without seeds waits for the sibling that holds the directory."""
+"""Seconds that a worker without seeds waits for the sibling process that has locked the data
+directory.
+"""
 
 JOIN_POLL_INTERVAL = 0.01
 """Seconds between polls while `open` waits for the node to join."""
@@ -82,28 +84,28 @@ def open(
     Args:
         services: The services that this node provides.
         seeds: The `HOST:PORT` addresses of some nodes in the cluster, which should be the same on
-            every node. By default, `settings.seeds` applies. Without any seeds, the node bootstraps
-            a new cluster or joins its application's other workers: those with the same `data_dir`,
-            or else with the same parent process and service names.
+            every node. Defaults to `settings.seeds`. Without any seeds, the node bootstraps a new
+            cluster or joins its application's other workers. Workers are recognized by a shared
+            `data_dir` or, without one, by having the same parent process and service names.
         settings: The node's settings. Defaults to `Settings.load()`, which reads `microos.toml` and
             the environment.
         middleware: Functions that wrap calls, attempts and handlers, outermost first. Decorate one
             with `microos.middleware` to restrict it to some of those stages.
-        observe: A callback that receives the source and the object of every diagnostic event. By
-            default, the events that matter to operators go to the standard library logger
-            `microos`. If the callback raises, the node logs the error once, counts it under
+        observe: A callback, invoked as `observe(source, event)` for every diagnostic event.
+            By default, events that are relevant to operators are sent to the standard library
+            logger `microos`. If the callback raises, the node logs the error once, counts it under
             `observe.failures` in `statistics()`, and carries on.
-        client: If true, open the node in client mode: it stores no keys and never votes, and
-            members forget it when it stops. A client without seeds joins the node named by
-            MICROOS_NODE, or else 127.0.0.1:7946. Defaults to false.
+        client: If true, open the node in client mode: it stores no keys and never votes, and is
+            removed from the member list when it stops. A client without seeds joins the node named
+            by MICROOS_NODE, or else 127.0.0.1:7946. Defaults to false.
 
     Raises:
         NoMemberError: If the node is a client without seeds and no member responds. A client with
             seeds starts anyway and keeps trying.
         SettingsError: If any settings are invalid. No socket has been opened.
         UnavailableError: If the port is in use.
-        ShutdownError: On exit, if the node stopped before it had handed over its data. It replaces
-            a cancellation, Ctrl-C or `sys.exit(0)`, and is attached as a note to any other
+        ShutdownError: On exit, if the node stopped before it had handed over its data. This error
+            replaces a cancellation, Ctrl-C or `sys.exit(0)`, and is attached as a note to any other
             exception.
         StorageError: If the data directory belongs to another cluster, or is in use by a daemon,
             another application or another node in this process.
@@ -155,8 +157,8 @@ def opener(
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
     """Return an observer that records diagnostic events for `node.logs`.
 
-    It forwards them to `observe` if there is one, and otherwise logs those that matter to
-    operators.
+    The observer forwards each event to `observe` if that is given, and otherwise logs the events
+    that are relevant to operators.
     """
     converter = DiagnosticConverter()
 
@@ -189,7 +191,8 @@ async def _open_system(  # det: closed by its own `async with`
     node = None
 
     def keep_in_use(disk: SystemDisk) -> None:
-        # Otherwise, the next process would expire sessions that still protect our threads.
+        # Our threads may still be running under a lease. Mark the directory as in use so that the
+        # next process doesn't expire the sessions that protect them.
         if node is not None and not node._kernel.shutdown.leases.has_code_ended:
             disk.keep_in_use()
 
@@ -204,7 +207,8 @@ async def _open_system(  # det: closed by its own `async with`
         clock = SystemClock()
         is_shared = sharing is not None and disk is not None
         runtime = system(clock, disk or MemoryDisk().attach(), observe, is_shared=is_shared)
-        # Some commands need the Raft log, so the CLI must reach the directory's member.
+        # Some CLI commands need the Raft log, so only the member that owns the data directory
+        # serves the control socket.
         has_socket = sharing is None or is_shared
         async with open_in_runtime(
             runtime, settings, services, middleware, make_adapter, stop=True, has_socket=has_socket
@@ -269,12 +273,13 @@ async def _enter_directory(
     *,
     may_share: bool,
 ) -> tuple[SystemDisk | None, DirectorySharing | None]:
-    """Return the data directory, if this process holds it, and the state shared among workers.
+    """Return the data directory (if this process locked it) and the workers' shared state.
 
     Both are released when `stack` unwinds.
     """
     siblings, disk = None, None
-    # Each node needs its own join token, so such workers can't share a directory.
+    # With join tokens, every node must be admitted individually, so workers can't share a
+    # directory.
     if may_share and not settings.client and not settings._uses_tokens:
         siblings, disk = await SiblingRegistry.enter(
             settings, [service.name for service in services]
@@ -301,10 +306,10 @@ async def _run_member(
     disk: SystemDisk,
     body: Callable[[Kernel], Awaitable[None]],
 ) -> None:
-    """Run a shared directory's member alongside this process's own node until `body` returns."""
+    """Run a shared directory's member node alongside this process's node until `body` returns."""
 
     def observe_once(source: str, event: object) -> None:
-        if source not in ("gossip", "ring"):  # The process's own node already reports these.
+        if source not in ("gossip", "ring"):  # The process's own node already reports these events.
             observe(source, event)
 
     clock = SystemClock()
@@ -315,7 +320,7 @@ async def _run_member(
 
 
 def _metrics_of(node: Node) -> Sequence[MetricFamily]:
-    """Collect a node's metrics from any thread. A stopping node has none."""
+    """Collect a node's metrics from any thread, or return nothing if the node is stopping."""
     if trio.lowlevel.in_trio_run():
         return node.metrics.collect()
     try:
@@ -340,8 +345,8 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
         if must_connect:
             start = "run `microos-node`, or " if settings.seeds == (DEFAULT_NODE,) else ""
             raise NoMemberError(
-                f"this client found no cluster: {node._kernel.readiness.reason()}; {start}pass the "
-                "addresses of its nodes as seeds=[...] or MICROOS_SEEDS",
+                f"this client could not find a cluster: {node._kernel.readiness.reason()}; "
+                f"{start}pass the addresses of its nodes as seeds=[...] or MICROOS_SEEDS",
                 reason="none_usable",
             ) from error
 
@@ -349,7 +354,7 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
 async def _join(node: Node) -> None:
     """Wait briefly for a member to join its cluster, so that it is usable immediately.
 
-    If no seed responds, return early, because this node may be the first.
+    If no seed responds, return early, because this node may be the first one to start.
     """
     kernel, clock = node._kernel, node._kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
@@ -377,7 +382,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
     Args:
         stop: Whether to shut down gracefully on exit. If false, exiting simulates a crash, unless
             the node has already stopped or left.
-        has_socket: Whether to serve the control socket for this user. Clients never do.
+        has_socket: Whether to serve the control socket for the current OS user. This is ignored for
+            client nodes.
     """
 
     settings = settings._with_token()
@@ -387,7 +393,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
             return None
         try:
             return LocalListener(settings.cluster, str(address), settings.data_dir)
-        except OSError as error:  # The socket is a convenience, so don't fail over it.
+        except OSError as error:  # The socket is optional, so start the node without it.
             runtime.observe("node", NoLocalSocket(str(error)))
             return None
 
@@ -442,7 +448,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
 async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
     """Wait for the shutdown, and abort it on Ctrl-C.
 
-    Trio's cancellation is level-triggered, so a second one can't be told from the first.
+    Trio's cancellation is level-triggered, so a second cancellation can't be distinguished from the
+    first.
     """
     try:
         with trio.CancelScope(shield=True):
@@ -455,8 +462,8 @@ async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
 def _unwrap_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Unwrap a group that holds a single exception.
 
-    Cancellations don't count if there are other exceptions, so a block that raises while it is
-    being cancelled propagates its own exception.
+    `Cancelled` exceptions are ignored if the group contains any others, so a block that raises
+    while it is being cancelled propagates its own exception.
     """
     _, others = group.split(trio.Cancelled)
     return unwrap_group(others or group)

@@ -1,6 +1,6 @@
 """Recovers a cluster from the data directory of one node.
 
-`_cluster/formation/recovery.py` explains how.
+`_cluster/formation/recovery.py` describes the procedure.
 """
 
 from __future__ import annotations
@@ -40,10 +40,11 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
 async def recover_in_runtime(
     runtime: Runtime, directory: Path, *, confirmed: bool
 ) -> RecoveryReport:
-    """Like `recover`, but on the disk of the given runtime."""
+    """Like `recover`, but use the disk of the given runtime."""
     identity = await load_identity(runtime.disk)
     label = identity.label if identity is not None else ""
-    # The node is never started. It is only built so that its features register their machines.
+    # The node is never started. It is only constructed so that its features register their state
+    # machines.
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
     kernel = Kernel(await open_local_node(runtime, settings))
     try:

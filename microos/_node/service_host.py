@@ -21,11 +21,11 @@ from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tas
 
 
 class ServiceHost:
-    """Runs handlers, health checks and leader tasks in the right thread.
+    """Runs handlers, health checks and leader tasks in the appropriate thread.
 
     Args:
-        application: Runs `async def` functions and middleware.
-        threads: Runs `def` functions.
+        application: The runner for `async def` functions and middleware.
+        threads: The runner for `def` functions.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class ServiceHost:
         )
 
     def _traced(self, name: str, handler: Handler) -> Handler:
-        """Wrap a handler so that each run is recorded as a span and in the duration histogram."""
+        """Wrap a handler to record a span and a duration sample for each call."""
         recorder, durations = self._kernel.telemetry.recorder, self._durations
 
         async def run(call: IncomingCall) -> bytes | HandlerResponse:

@@ -39,17 +39,19 @@ class Account(msgspec.Struct, frozen=True):
     name: str
     """The account's unique name, in lowercase."""
     scopes: tuple[str, ...]
-    """The scopes that its tokens may carry."""
+    """The scopes that the account's tokens may carry."""
     redirects: tuple[str, ...]
-    """The redirect URIs that it may use as an OAuth client."""
+    """The redirect URIs that the account may use as an OAuth client."""
     metadata: Mapping[str, str]
-    """Claims that are copied into its tokens."""
+    """Custom claims that are copied into the account's tokens."""
     has_secret: bool
-    """False for a public client, which only obtains tokens for the users who log in through it."""
+    """Whether the account has a secret. A public client has none, and only obtains tokens on behalf
+    of the users who log in through it.
+    """
     is_user: bool
-    """Whether it belongs to a person who uses the login page."""
+    """Whether the account belongs to a person, who authenticates on the login page."""
     is_disabled: bool
-    """Whether it is disabled, in which case it cannot authenticate."""
+    """Whether the account is disabled, in which case it cannot authenticate."""
     version: int
     """A counter that increases with every change to the account."""
 
@@ -58,8 +60,8 @@ class Accounts(Handle):
     """The cluster's accounts, available as `node.auth.accounts`. Don't instantiate it.
 
     Every node holds a replica, so reads need no I/O. Writes go through the Raft log and can raise
-    `NoQuorumError`, `UncertainError` or `OverloadedError`. If one is cancelled, it may or may not
-    take effect.
+    `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or may
+    not take effect.
 
     Example:
         >>> secret = await node.auth.accounts.create("billing", scopes=["orders:read"])
@@ -84,7 +86,7 @@ class Accounts(Handle):
         """Return an account by name.
 
         Args:
-            name: The account's name, in any case.
+            name: The account's name, which is case-insensitive.
 
         Raises:
             ConflictError: If there is no such account (`absent`).
@@ -108,19 +110,19 @@ class Accounts(Handle):
         metadata: Mapping[str, str] | None = None,
         timeout: float = TIMEOUT,
     ) -> str:
-        """Create an account and return its secret. The cluster stores only a hash of it.
+        """Create an account and return its secret. The cluster stores only the secret's hash.
 
         Args:
             name: A unique, case-insensitive name of up to 255 letters, digits and `._-@`.
             secret: The password or client secret, which is random by default. An empty string
                 creates a public client, such as a single-page application, through which users can
                 log in.
-            scopes: The scopes that its tokens may carry; none by default. `admin` grants every
-                admin operation.
+            scopes: The scopes that the account's tokens may carry; none by default. `admin` grants
+                every admin operation.
             user: Whether the account belongs to a person who uses the login page. Defaults to
                 false.
             redirects: The redirect URIs that this client may use: HTTPS, or HTTP on localhost.
-            metadata: String claims to copy into its tokens.
+            metadata: String claims to copy into the account's tokens.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -145,7 +147,7 @@ class Accounts(Handle):
         disabled: bool | None = None,
         timeout: float = TIMEOUT,
     ) -> None:
-        """Change an account. Properties that you leave as None keep their values.
+        """Change an account. Properties that you leave as None are unchanged.
 
         Changing the secret, removing a scope or disabling the account immediately invalidates its
         tokens.
@@ -155,7 +157,7 @@ class Accounts(Handle):
             secret: A new password or client secret.
             scopes: The new set of scopes, which replaces the current one.
             redirects: The new set of redirect URIs.
-            metadata: The new claims to copy into its tokens.
+            metadata: The new claims to copy into the account's tokens.
             disabled: True to disable the account, or false to enable it again.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
@@ -215,7 +217,7 @@ class Accounts(Handle):
         return without_secret(await self._driver.secrets.authenticate(name, secret, address))
 
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
-        """Give an account the `admin` scope and a new secret, and return that secret.
+        """Grant an account the `admin` scope and a new secret, and return that secret.
 
         This restores access after all administrators' secrets have been lost.
 
@@ -258,7 +260,7 @@ class Accounts(Handle):
 
 
 def without_secret(stored: StoredAccount) -> Account:
-    """Return an account that an application can safely log or serialize."""
+    """Return the account without its secret hash, so that it is safe to log or serialize."""
     return Account(
         name=stored.name,
         scopes=stored.scopes,
@@ -288,7 +290,7 @@ def with_properties(
     redirects: Collection[str],
     metadata: Mapping[str, str] | None,
 ) -> StoredAccount:
-    """Validate the given properties and return a copy of the account that has them."""
+    """Validate the given properties and return a copy of the account with them applied."""
     require_list("scopes", scopes)
     require_list("redirects", redirects)
     for scope in scopes:

@@ -7,8 +7,8 @@
 Every node holds a replica of the accounts and public keys, so it can issue and verify tokens
 locally. Only logins, revocations and changes to accounts or rules go through the Raft log.
 
-A service whose settings name an account (`auth.client_id`) always holds a valid token. Its calls
-carry that token, except for calls on behalf of a user, which carry the user's.
+A service whose settings name an account (`auth.client_id`) always holds a valid token. Its outgoing
+calls carry that token, except for calls on behalf of a user, which carry the user's token.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from microos.errors import UnauthorizedError
 class Auth(Handle):
     """Issues, verifies and revokes JWT access tokens (RFC 9068).
 
-    It is available as `node.auth`; don't instantiate it. Tokens require the `auth` extra and a
-    cluster secret. If `revoke` or `rotate` is cancelled, it may or may not take effect; the other
-    methods are always safe to cancel.
+    Access this object as `node.auth` rather than instantiating it. Tokens require the `auth` extra
+    and a cluster secret. If `revoke` or `rotate` is cancelled, it may or may not take effect; the
+    other methods are always safe to cancel.
 
     Example:
         >>> settings = microos.Settings.local(secret=microos.auth.generate_secret())
@@ -86,7 +86,7 @@ class Auth(Handle):
 
         Args:
             name: The account's name.
-            secret: Its password or client secret.
+            secret: The account's password or client secret.
             scopes: A subset of the account's scopes; all of them by default.
             audience: The services that may accept the token; any service by default.
             ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
@@ -114,7 +114,7 @@ class Auth(Handle):
     async def verify(self, token: str) -> Identity:
         """Verify an access token and return the identity that it proves.
 
-        This needs no I/O unless the token's signing key is new to this node.
+        This performs no I/O unless the token's signing key is new to this node.
 
         Args:
             token: The encoded JWT, without a `Bearer` prefix.
@@ -129,10 +129,10 @@ class Auth(Handle):
     ) -> None:
         """Revoke an access or refresh token, together with all other tokens from the same login.
 
-        Every node rejects them within about a second.
+        Every node rejects the revoked tokens within about a second.
 
         Args:
-            token: The token to revoke. An invalid one is ignored.
+            token: The token to revoke. Invalid tokens are ignored.
             client: The account of the OAuth client that requests the revocation. It needs the
                 `admin` scope to revoke another client's tokens. By default, any token can be
                 revoked.
@@ -173,7 +173,7 @@ class Auth(Handle):
             timeout: Seconds to wait if there is no valid token yet. Defaults to 5.
 
         Raises:
-            RejectedError: If the settings name no account.
+            RejectedError: If no service account is configured.
             UnavailableError: If no token could be obtained in time; the message says why.
         """
         require_seconds("timeout", timeout)

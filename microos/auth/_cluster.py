@@ -35,28 +35,30 @@ class AdmittedMachine(msgspec.Struct, frozen=True):
     """
 
     name: str
-    """The name of its node."""
+    """The name of the machine's node."""
     node: str
-    """The ID of its node."""
+    """The ID of the machine's node."""
     address: str
-    """The HOST:PORT of its node."""
+    """The HOST:PORT address of the machine's node."""
     services: tuple[str, ...]
-    """The services that it may announce; empty if it may announce any."""
+    """The services that the machine may announce, or empty if it is unrestricted."""
     joined: float
-    """The Unix time of its admission."""
+    """The Unix time at which the machine was admitted."""
     until: float
-    """The Unix time at which its certificate expires unless renewed, or at which it was revoked."""
+    """The Unix time at which the machine's certificate expires unless it is renewed. For a revoked
+    machine, this is the time of revocation.
+    """
     is_revoked: bool
-    """Whether it has been revoked."""
+    """Whether the machine's membership has been revoked."""
 
 
 class ClusterCredentials(Handle):
     """The credentials of the cluster's machines, available as `node.auth.cluster`.
 
-    Don't instantiate it. Except for `machines`, its methods raise `RejectedError` if the cluster
-    uses a shared secret instead of join tokens. Writes go through the Raft log and can raise
-    `NoQuorumError`, `UncertainError` or `OverloadedError`. If one is cancelled, it may or may not
-    take effect.
+    Don't instantiate this class. Except for `machines`, its methods raise `RejectedError` if the
+    cluster uses a shared secret instead of join tokens. Writes go through the Raft log and can
+    raise `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or
+    may not take effect.
 
     Example:
         >>> settings = microos.Settings.local(name="first", bootstrap="tokens", data_dir="data")
@@ -103,8 +105,8 @@ class ClusterCredentials(Handle):
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
         """Permanently revoke a machine's membership.
 
-        All members disconnect from it and rotate the key that it holds. Unused join tokens are
-        invalidated too, because the machine may have created them.
+        All members disconnect from the machine and rotate the key that they shared with it. Unused
+        join tokens are invalidated too, because the machine may have created them.
 
         Args:
             node: The name or ID of the machine's node.
@@ -153,7 +155,7 @@ class ClusterCredentials(Handle):
     def _admission(self) -> AdmissionController:
         if self._kernel.admission is None:
             raise RejectedError(
-                "this cluster does not use join tokens; start the first node of a new one with "
-                "bootstrap=tokens"
+                "this cluster does not use join tokens; to use them, create a new cluster by "
+                "starting its first node with bootstrap=tokens"
             )
         return self._kernel.admission

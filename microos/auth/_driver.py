@@ -1,7 +1,8 @@
-"""The internal side of `auth`: it applies the replicated accounts and rules to this node.
+"""The internal driver for `auth`, which applies the replicated accounts and rules to this node.
 
-`Access` (`_security/access.py`) makes every authorization decision, but sits below this package.
-The driver supplies it with the current rules, token verification and the service's own token.
+`Access` (`_security/access.py`) makes every authorization decision, but belongs to a lower layer
+and can't import this package. The driver supplies it with the current rules, token verification and
+the service's own token.
 """
 
 from __future__ import annotations
@@ -66,14 +67,16 @@ class AuthDriver(Handle):
         return tokens.base64url(self._kernel.runtime.entropy(32))
 
     async def admit(self, token: str, operation: str, scope: str, *, changes: str = "") -> Identity:
-        """Return the identity of a token that may run an admin operation over the network.
+        """Authorize a remote admin operation, and return the identity behind its token.
 
         Args:
-            scope: The scope that the token needs, unless it has `admin`, in every policy mode.
-            changes: What the operation changes. It is logged together with the account.
+            scope: The required scope, which is enforced in every policy mode. The `admin` scope is
+                always sufficient.
+            changes: A description of what the operation changes, which is logged together with the
+                account.
 
         Raises:
-            UnauthorizedError: If the token is invalid (`unauthenticated`) or insufficient.
+            UnauthorizedError: If the token is invalid (`unauthenticated`) or lacks the scope.
         """
         identity = await self.issuer.verify(token)
         self._access.check_command(operation, identity, scope, over_http=True)

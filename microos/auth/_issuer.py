@@ -1,7 +1,7 @@
 """Issues and verifies access tokens.
 
-Any node can do both without contacting another. Only a new signing key, once every 30 days, goes
-through the Raft log.
+Any node can issue and verify tokens without contacting other nodes. Only signing key rotation,
+which happens every 30 days, requires a write to the Raft log.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Token(msgspec.Struct, frozen=True):
     scopes: tuple[str, ...]
     """The scopes that the access token carries."""
     refresh_token: str = ""
-    """The refresh token, which only user logins have. Otherwise it is empty."""
+    """The refresh token for a user login, or an empty string for other kinds of token."""
 
     def __repr__(self) -> str:
         return f"<Token for {self.expires_in} s: {' '.join(self.scopes) or 'no scopes'}>"
@@ -88,7 +88,7 @@ class TokenIssuer:
         kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:
-        """Return the cluster's name in tokens: `auth.issuer`, or else its label and ID."""
+        """Return the cluster's issuer name: `auth.issuer`, or else the cluster's label and ID."""
         kernel = self._kernel
         return self._settings.issuer or f"{kernel.settings.cluster}:{kernel.local.cluster_id.hex()}"
 
@@ -131,8 +131,8 @@ class TokenIssuer:
         current = machine.accounts.get(account.name)
         is_same = current is not None and current.valid_from == account.valid_from
         if not is_same or (login and login not in machine.logins):
-            # The account changed while we waited. A token signed now would be valid even though the
-            # secret or login behind it no longer is.
+            # The account changed while we were waiting. A token signed now would be valid, even
+            # though the secret or login that it was based on has been invalidated.
             raise UnauthorizedError(
                 f"the account {account.name!r} was changed concurrently; log in again",
                 reason="invalid_grant" if login else "invalid_client",
@@ -205,7 +205,7 @@ class TokenIssuer:
     # Verification.
 
     async def verify(self, token: str) -> Identity:
-        """Verify a token, catching up with the log if its key is unknown. See `Auth.verify`."""
+        """Verify a token as `Auth.verify` does, catching up first if its key is unknown."""
         try:
             return self.tokens.verify(token)
         except tokens.UnknownKeyError:

@@ -24,7 +24,7 @@ RETRY_DELAY = 5.0
 
 
 class AuthLog:
-    """One node's access to the auth state machine.
+    """A node's interface to the replicated auth state machine.
 
     Args:
         name: The node's name, for audit records.
@@ -37,16 +37,18 @@ class AuthLog:
         self.machine = AuthMachine()
         self._catching_up = trio.Lock()
         self._caught_up = -inf
-        """When the last attempt to catch up started or, after a failure, when the next one may."""
+        """The start time of the last attempt to catch up or, if it failed, the earliest time for
+        the next attempt.
+        """
         self._is_current = False
-        """Whether the last attempt succeeded."""
+        """Whether the last attempt to catch up succeeded."""
 
     def audit_context(self, by: str = "") -> AuditContext:
         """Return the audit context for a command that is submitted now.
 
         Args:
-            by: The acting account. Defaults to that of the running admin operation, or else to this
-                process's.
+            by: The acting account. Defaults to the account of the running admin operation, or else
+                to this process's service account.
         """
         by = by or self._kernel.access.actor()
         return AuditContext(int(self._clock.wall() * 1000), by, self._name)
@@ -59,9 +61,10 @@ class AuthLog:
         return await self._kernel.log.execute(AuthMachine, command, timeout=timeout)
 
     async def catch_up(self) -> bool:
-        """Apply everything that has been committed so far, and return whether that succeeded.
+        """Wait until all committed entries are applied locally, and return whether that worked.
 
-        Concurrent callers share a single attempt, and a failure is cached for a while.
+        Concurrent callers share a single attempt, and a failure is cached for `RETRY_DELAY`
+        seconds.
         """
         now = self._clock.now()
         async with self._catching_up:

@@ -29,9 +29,9 @@ from microos.errors import NoQuorumError, UnauthorizedError
 class Logins(Handle):
     """The steps of the OAuth 2 authorization code flow, available as `node.auth.logins`.
 
-    You only need these to build your own login page. Don't instantiate this class. Each step goes
-    through the Raft log and can raise `NoQuorumError`, `UncertainError` or `OverloadedError`. If
-    one is cancelled, it may or may not take effect.
+    You only need these methods if you build your own login page. Don't instantiate this class. Each
+    step goes through the Raft log and can raise `NoQuorumError`, `UncertainError` or
+    `OverloadedError`. If a step is cancelled, it may or may not take effect.
 
     Example:
         >>> verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"  # From RFC 7636.
@@ -70,7 +70,7 @@ class Logins(Handle):
         Args:
             client: The account name of the OAuth client.
             name: The account name of the user.
-            scopes: The requested scopes. Those that the user lacks are omitted.
+            scopes: The requested scopes. Any scopes that the user lacks are omitted.
             redirect: The redirect URI, which the client must repeat in `exchange`.
             challenge: The PKCE code challenge, computed with S256.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -107,7 +107,7 @@ class Logins(Handle):
 
         Args:
             client: The account name of the OAuth client.
-            code: The code from `authorize`. Reusing one ends its login.
+            code: The code from `authorize`. Reusing a code revokes the login that it created.
             redirect: The redirect URI that was passed to `authorize`.
             verifier: The PKCE code verifier.
             issuer: The `iss` claim, as for `Auth.issue`.
@@ -139,8 +139,8 @@ class Logins(Handle):
 
         Args:
             client: The account name of the OAuth client.
-            token: The current refresh token. Reusing an old one ends its login, except for a single
-                retry within ten seconds.
+            token: The current refresh token. Reusing an old token revokes the login, except for a
+                single retry within ten seconds.
             issuer: The `iss` claim, as for `Auth.issue`.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
@@ -149,7 +149,7 @@ class Logins(Handle):
         """
         login, next = login_of(token), self._driver.new_secret()
         if login is None:
-            raise UnauthorizedError("this is not a refresh token", reason="invalid_grant")
+            raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
         await self._require_known(lambda: login in self._machine.logins, "refresh token")
         refresh = f"{token.partition('.')[0]}.{next}"
         command = RefreshLogin(
@@ -164,11 +164,12 @@ class Logins(Handle):
     async def _require_known(self, is_known: Callable[[], bool], what: str) -> None:
         """Reject an unknown code or refresh token without submitting a command.
 
-        Public clients don't authenticate, so anyone could otherwise flood the log.
+        Public clients don't authenticate, so anyone could otherwise flood the Raft log.
 
         Raises:
-            UnauthorizedError: If it is unknown (`invalid_grant`).
-            NoQuorumError: If this node doesn't know it and cannot catch up with the log.
+            UnauthorizedError: If the code or token is unknown (`invalid_grant`).
+            NoQuorumError: If it isn't in the local replica and this node cannot catch up with the
+                Raft log.
         """
         if is_known():
             return
@@ -201,8 +202,9 @@ class Logins(Handle):
 def login_of(refresh_token: str) -> str | None:
     """Return the ID of a refresh token's login, or None if the string is not a refresh token.
 
-    Every service sees the login ID in access tokens. The ID is therefore a hash of the refresh
-    token's prefix, so that a service cannot forge a refresh token and thereby end the login.
+    The login ID appears in access tokens, so every service can read it. The ID is therefore a hash
+    of the refresh token's prefix, so that a service cannot forge a refresh token and thereby revoke
+    the login.
     """
     start, dot, secret = refresh_token.partition(".")
     is_refresh_token = dot and secret and "." not in secret and len(start) == 24

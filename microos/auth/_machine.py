@@ -7,9 +7,9 @@ A login is a family of rotating refresh tokens, of which only the newest is vali
                          └─ ends ◀── token 1 or the code is reused, so it must have leaked
 
 A client that misses the response will send the same token again, so the latest refresh can be
-retried once within `RETRY_WINDOW`. The retry invalidates the token in the lost response. If it
-actually came from an attacker, the real client is left with that invalidated token, and its next
-refresh ends the login.
+retried once within `RETRY_WINDOW`. The retry invalidates the token in the lost response. If the
+retry actually came from an attacker, the real client is left with that invalidated token, and its
+next refresh revokes the login.
 
 Expiry is measured in log time, so all nodes agree on it. Log time stops while the cluster is down.
 
@@ -81,11 +81,11 @@ RETRY_WINDOW = 10
 """Seconds within which a client may retry a refresh."""
 
 LOGINS_PER_ACCOUNT = 100
-"""When the login table is full, eviction starts with accounts that have more logins than this."""
+"""When the login table is full, eviction starts with accounts that exceed this number of logins."""
 
 LOGIN_ACTIONS = ("log in", "end login", "revoke token")
-"""Any user can trigger these actions, so they get their own audit trail, where they can't evict
-other records.
+"""Any user can trigger these actions, so they are recorded in a separate audit trail, where they
+can't evict other records.
 """
 
 
@@ -114,7 +114,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
 
     def load(self, state: _AuthState) -> None:
         self.revision = state.revision
-        """The log position of the last command."""
+        """The Raft log position of the last command."""
         self.mode = state.mode
         self.accounts = {account.name: account for account in state.accounts}
         self.keys = {key.id: key for key in state.keys}
@@ -133,10 +133,10 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def execute(
         self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> AuthResult:
-        """Apply a command. Most take constant time, and a few scan all accounts or logins."""
+        """Apply a command. Most run in constant time, but a few scan all accounts or logins."""
         self._expire(stamp.time)
         self.revision = pack_position(stamp.epoch, stamp.index)
-        events.append(AuthStateChanged())  # Even a rejected command can end a login.
+        events.append(AuthStateChanged())  # Even a rejected command can revoke a login.
         result = self._apply(command, stamp.time)
         if isinstance(result, LoginGranted):
             events.clear()  # A new login doesn't change any authorization decision.
@@ -185,7 +185,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case RemoveRule(_, number):
                 if number not in self.rules:
                     raise RejectedError(
-                        f"there is no rule {number}; `microos policy list` shows them"
+                        f"there is no rule {number}; run `microos policy list` to see the rules"
                     )
                 self._log(command, "remove rule", str(number), str(self.rules.pop(number)))
                 return AuthCommandApplied(number)
@@ -196,10 +196,11 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case IssueCode(_, code):
                 user = self.accounts.get(code.account)
                 if user is None or user.valid_from != code.valid_from:
-                    # The submitting node was stale, and so it accepted an old password.
+                    # The submitting node's replica was stale, so it accepted an old password.
                     raise _invalid_grant(f"the account {code.account!r} was changed concurrently")
                 if len(self.codes) >= limits.CODES_MAX:
-                    # Evict the oldest, because rejecting would let one user lock out the rest.
+                    # Evict the oldest code, because rejecting new ones would let a single user lock
+                    # out everyone else.
                     del self.codes[next(iter(self.codes))]
                 ends = now + CODE_TTL * SECOND
                 self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.
@@ -229,7 +230,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         account = self.accounts.get(name)
         if account is None:
             raise ConflictError(
-                f"there is no account {name!r}; `microos account list` shows them", reason="absent"
+                f"there is no account {name!r}; run `microos account list` to see the accounts",
+                reason="absent",
             )
         return account
 
@@ -258,11 +260,12 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             if code.login in self.logins:
                 self._log(command, "end login", code.account, "its code was used again")
             self._revoke(code.login, code.account, now)
-            raise _invalid_grant("the code was used before, so its login was ended")
+            raise _invalid_grant("the code was used before, so its login has been revoked")
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
             raise _invalid_grant("the redirect URL or the PKCE verifier does not match the code")
-        if command.login in self.logins or command.login in self.revoked:  # IDs are random.
+        # Login IDs are random, so a collision is unlikely.
+        if command.login in self.logins or command.login in self.revoked:
             raise _invalid_grant("the new login has the same ID as an earlier one")
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
         self._require_active(code.account, code.client)
@@ -298,7 +301,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if command.refresh != login.refresh and not is_retry:
             self._revoke(login.id, login.account, now)
             self._log(command, "end login", login.account, "an old refresh token was used again")
-            raise _invalid_grant("the refresh token was used before, so its login was ended")
+            raise _invalid_grant("the refresh token was used before, so its login has been revoked")
         self._require_active(login.account, login.client)
         del self.logins[login.id]
         ends = now + LOGIN_TTL * SECOND
@@ -322,7 +325,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         """Revoke an access token, or a login with all of its tokens.
 
         Args:
-            name: The account. If the revocation list is full, all of its tokens are invalidated.
+            name: The account that owns the token. If the revocation list is full, all of the
+                account's tokens are invalidated instead.
         """
         self.logins.pop(id, None)
         self.revoked.pop(id, None)
@@ -335,7 +339,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         for code in list(self.codes.values()):
             if account in (code.account, code.client):
                 del self.codes[code.digest]
-        # Their access tokens are invalidated by `StoredAccount.valid_from`.
+        # The access tokens of these logins are invalidated through `StoredAccount.valid_from`.
         for login in list(self.logins.values()):
             if account in (login.account, login.client):
                 del self.logins[login.id]

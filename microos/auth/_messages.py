@@ -21,26 +21,26 @@ Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 LogTime = Annotated[int, msgspec.Meta(ge=0)]
 """Log time in microseconds. It has no upper bound, because a login may expire after the latest time
-that an entry can have (`raft/messages.py`).
+that a Raft log entry can carry (`raft/messages.py`).
 """
 
 
 class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
-    """An account as the log stores it. Applications get an `Account`, which omits the hash."""
+    """An account as stored in the Raft log. Applications see an `Account`, without the hash."""
 
     name: Name
     secret: Text = ""
-    """The hash of its password or client secret. It is empty for a public client, which only
-    obtains tokens for the users who log in through it.
+    """The hash of the account's password or client secret. It is empty for a public client, which
+    only obtains tokens for the users who log in through it.
     """
     scopes: Strings = ()
-    """The scopes that its tokens may carry."""
+    """The scopes that the account's tokens may carry."""
     redirects: Strings = ()
     """The registered redirect URIs. Without any, a client can't use the login flow."""
     metadata: Metadata = {}
-    """Claims that are copied into its tokens."""
+    """Custom claims that are copied into the account's tokens."""
     is_user: bool = False
-    """Whether it authenticates on the login page rather than as a client."""
+    """Whether the account authenticates on the login page rather than as an OAuth client."""
     is_disabled: bool = False
     version: Number = 0
     """A counter that increases with every change."""
@@ -59,9 +59,9 @@ class SigningKey(msgspec.Struct, frozen=True, array_like=True):
     encrypted_key: Annotated[bytes, msgspec.Meta(max_length=256)]
     """The private key, encrypted with the cluster secret."""
     created: Number = 0
-    """The Unix time in milliseconds, according to the node that created it."""
+    """The key's creation time as Unix time in milliseconds, by the creating node's clock."""
     replaced: LogTime = 0
-    """When a newer key replaced it, or 0 if it is the current key."""
+    """The log time at which a newer key replaced this one, or 0 if this key is current."""
 
 
 class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
@@ -91,7 +91,7 @@ class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
     """The PKCE code challenge (S256)."""
     ends: LogTime = 0
     login: str = ""
-    """The ID of the login that the code was exchanged for. Reusing the code ends that login."""
+    """The ID of the login that the code was exchanged for. Reusing the code revokes that login."""
     valid_from: Number = 0
     """The user's `valid_from`, as seen by the node that checked the password."""
 
@@ -111,7 +111,7 @@ class UpdateAccount(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     audit_context: AuditContext
     account: StoredAccount
-    """The new state. Its `version` is the version that it is expected to replace."""
+    """The account's new state. Its `version` must match the currently stored version."""
     ends_tokens: bool = False
     """Whether to invalidate the account's tokens and logins."""
 
@@ -129,7 +129,7 @@ class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     audit_context: AuditContext
     key: SigningKey
     after: Text
-    """The ID of the key to replace. If that is no longer current, the command has no effect."""
+    """The ID of the key to replace. If that key is no longer current, the command has no effect."""
 
 
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -157,7 +157,7 @@ class IssueCode(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Exchange a code for a login."""
+    """Exchange an authorization code for a new login."""
 
     audit_context: AuditContext
     digest: Digest
@@ -172,7 +172,7 @@ class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Rotate a refresh token. Reusing an old one ends the login, apart from a single retry."""
+    """Rotate a refresh token. Reusing an old token revokes the login, except for one retry."""
 
     audit_context: AuditContext
     client: Name

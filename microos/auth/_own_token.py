@@ -18,7 +18,7 @@ from microos.errors import MicroosError, RejectedError, UnauthorizedError, Unava
 from microos.settings import AuthSettings
 
 RENEW_AFTER = 0.8
-"""The fraction of its TTL after which the token is renewed."""
+"""The fraction of the token's TTL after which it is renewed."""
 
 RETRY_DELAY = 5.0
 """Seconds to wait after a failed renewal."""
@@ -37,7 +37,7 @@ class ServiceTokenUnavailable(msgspec.Struct, frozen=True):
 
 
 class ServiceToken:
-    """Keeps `Access.own` valid."""
+    """Obtains and renews the service account's token, which is stored in `Access.own`."""
 
     def __init__(
         self,
@@ -56,11 +56,11 @@ class ServiceToken:
         self._secrets = secrets
         self._is_valid = trio.Event()
         self.has_tried = trio.Event()
-        """Set after the first attempt to get the token."""
+        """Set after the first attempt to obtain the token."""
         self._must_renew = trio.Event()
         """Set when the token must be replaced early."""
         self._last_error = "the node has just started"
-        """Why the last renewal failed."""
+        """The error message from the last failed renewal."""
 
     async def run(self) -> None:
         """Renew the token until the node stops."""
@@ -109,7 +109,8 @@ class ServiceToken:
                 "this node has no service account; set auth.client_id and auth.client_secret"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
-            while self._access.own is None:  # It may be lost again before this task resumes.
+            # The token may be invalidated again before this task resumes.
+            while self._access.own is None:
                 await self._is_valid.wait()
             return self._access.own.token
         raise UnavailableError(
@@ -117,12 +118,12 @@ class ServiceToken:
         )
 
     async def renewed(self, rejected: str, deadline: float) -> str:
-        """Return the replacement for a rejected token, or an empty string if none comes in time."""
+        """Return the replacement for a rejected token, or an empty string on timeout."""
         if has_user() or actor.get() is not None:
             return ""  # Users and admin operations must never gain the service's privileges.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._access.own is not None and self._access.own.token == rejected:
-                await self._log.catch_up()  # It may have been revoked just now.
+                await self._log.catch_up()  # The token may have just been revoked.
             await self._is_valid.wait()
         own = self._access.own
         return "" if own is None or own.token == rejected else own.token

@@ -1,9 +1,10 @@
 """Hashes passwords and client secrets with Argon2id, using the parameters that OWASP recommends.
 
-A hash takes 19 MiB and about 30 ms, so callers run these functions in a worker thread.
+Computing a hash uses 19 MiB of memory and takes about 30 ms, so callers run these functions in a
+worker thread.
 
-An operator who has lost every password can recover an account with the cluster secret. The proof is
-the account's name, encrypted with that secret.
+An operator who has lost every password can recover an account with the cluster secret. The proof of
+knowing that secret is the account's name, encrypted with it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ MEMORY = 19 * 1024
 ROUNDS = 2
 
 DUMMY_HASH = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
-"""A dummy hash to check for unknown accounts, so that rejecting them takes just as long."""
+"""A dummy hash that is verified for unknown accounts, so that rejecting them takes as long as
+rejecting a wrong password.
+"""
 
 
 RECOVERY_PREFIX = b"\xc1microos recover 1 "
@@ -36,7 +39,10 @@ def hash_secret(secret: str, entropy: Callable[[int], bytes]) -> str:
 
 
 def verify_secret(secret: str, hash: str) -> bool:
-    """Return whether a secret matches a hash. An empty hash matches nothing, but takes as long."""
+    """Return whether a secret matches a hash.
+
+    An empty hash never matches, but takes as long to check as a real one.
+    """
     from cryptography.exceptions import InvalidKey
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 

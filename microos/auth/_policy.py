@@ -24,8 +24,8 @@ class AccessPolicy(Handle):
     """The cluster's authorization rules, available as `node.auth.policy`. Don't instantiate it.
 
     Every node holds a replica, so reads need no I/O. Writes go through the Raft log and can raise
-    `NoQuorumError`, `UncertainError` or `OverloadedError`. If one is cancelled, it may or may not
-    take effect.
+    `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or may
+    not take effect.
 
     Example:
         >>> rule = await node.auth.policy.allow("orders.*", scope="", source="web")
@@ -43,7 +43,7 @@ class AccessPolicy(Handle):
 
     @any_thread
     def rules(self) -> tuple[Rule, ...]:
-        """Return all rules in the order of evaluation, in which the first match decides."""
+        """Return all rules in evaluation order. The first rule that matches takes effect."""
         return self._access.policy.rules
 
     @property
@@ -68,8 +68,8 @@ class AccessPolicy(Handle):
             scope: The scope that an account needs for the rule to apply. The default, `*`, matches
                 every account, and an empty string also matches anonymous callers.
             source: A pattern for the name of the calling service. Defaults to `*`.
-            priority: Among matching rules, the one with the highest priority decides. Defaults to
-                0.
+            priority: If several rules match, the one with the highest priority takes effect.
+                Defaults to 0.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -93,8 +93,8 @@ class AccessPolicy(Handle):
             scope: The scope that an account needs for the rule to apply. The default, an empty
                 string, matches every caller, including anonymous ones.
             source: A pattern for the name of the calling service. Defaults to `*`.
-            priority: Among matching rules, the one with the highest priority decides. Defaults to
-                0.
+            priority: If several rules match, the one with the highest priority takes effect.
+                Defaults to 0.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -125,7 +125,7 @@ class AccessPolicy(Handle):
 
         Args:
             mode: `"off"` ignores the rules, `"permissive"` only reports violations, and `"enforce"`
-                denies them.
+                denies the requests that violate the rules.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -133,7 +133,7 @@ class AccessPolicy(Handle):
                 `admin` scope or the cluster has no secret.
         """
         if mode == "enforce":
-            self._issuer.keyring()  # Without a cluster secret, no account could get a token.
+            self._issuer.keyring()  # Without a cluster secret, no account could obtain a token.
         if mode == "enforce" and not any(
             map(is_administrator, self._log.machine.accounts.values())
         ):

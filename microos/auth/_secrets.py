@@ -1,7 +1,8 @@
 """Verifies passwords and client secrets, and rate-limits brute-force attempts.
 
-Failures are counted per account and client network, because a per-account limit would let anybody
-lock a user out. The login page, the other HTTP endpoints and the command line all share the limit.
+Failures are counted per account and client network, because a per-account limit alone would let
+anyone lock a user out. The login page, the other HTTP endpoints and the command line all share the
+limit.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from microos.auth._messages import StoredAccount
 from microos.errors import OverloadedError, UnauthorizedError
 
 HASHES_MAX = 2
-"""The number of hashes computed concurrently. Each occupies a core and 19 MiB."""
+"""The maximum number of hashes computed concurrently. Each uses a CPU core and 19 MiB of memory."""
 
 FAILURE_BURST = 10
 """The number of failed attempts per account that a client may make in a burst."""
 
 FAILURE_INTERVAL = 10.0
-"""After the burst, a client gets one more attempt each time this many seconds pass."""
+"""Seconds between the attempts that a client is allowed once it has exhausted its burst."""
 
 FAILURES_TRACKED = 10_000
 """The number of (account, client) pairs whose failures are tracked."""
@@ -43,7 +44,9 @@ class AuthenticationFailed(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "wrong_secret")
 
     account: str
-    """Empty if there is no such account. Unknown names aren't logged, as they may be passwords."""
+    """The account's name, or an empty string if there is no such account. Unknown names aren't
+    logged, because they may be passwords typed into the wrong field.
+    """
 
 
 class SecretChecker:
@@ -70,7 +73,8 @@ class SecretChecker:
         if not matches:
             await self._log.catch_up()
         current = self._log.machine.accounts.get(name.lower())
-        if current is not None and current is not account:  # It changed in the meantime.
+        # The account changed while we were verifying the secret.
+        if current is not None and current is not account:
             account = current
             matches = await self._verify(name, secret, account, address)
         if account is None or not matches or account.is_disabled:
@@ -85,7 +89,8 @@ class SecretChecker:
     ) -> bool:
         """Return whether a secret is correct, taking the same time if the account doesn't exist."""
         async with self._hashes:
-            # Check inside the limiter, or concurrent guesses would all slip past the count.
+            # Check the rate limit while holding the capacity limiter. Otherwise, concurrent guesses
+            # would all pass the check before any failure was recorded.
             if address is not None:
                 self._guesses.check(name, address, self._clock.now())
             hash = "" if account is None else account.secret
@@ -105,7 +110,9 @@ class GuessLimiter:
 
     def __init__(self) -> None:
         self._due: dict[tuple[str, bytes], float] = {}
-        """When each (account, network) pair's bucket will be empty, ordered by last failure."""
+        """The time at which the bucket of each (account, network) pair will be empty. Entries are
+        ordered by their most recent failure.
+        """
 
     def check(self, name: str, address: str, now: float) -> None:
         """Raise `OverloadedError` if a client has made too many failed attempts on an account."""
@@ -135,6 +142,6 @@ def network_of(address: str) -> bytes:
     try:
         found = ip_address(address)
     except ValueError:
-        return b""  # A Unix socket.
+        return b""  # The client connected over a Unix socket.
     # A dual-stack socket reports 10.0.0.1 as ::ffff:10.0.0.1.
     return (getattr(found, "ipv4_mapped", None) or found).packed[:8]

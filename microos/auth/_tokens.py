@@ -3,7 +3,7 @@
     header   {"alg": "Ed25519", "typ": "at+jwt", "kid": …}
     claims   iss sub client_id scope aud iat exp jti, plus our own: sid rev meta cluster
 
-`sid` identifies the login, and `rev` is the log revision at which the token was issued. Each
+`sid` identifies the login, and `rev` is the Raft log revision at which the token was issued. Each
 account records the revision from which its tokens are valid, so changing a password invalidates
 them without a revocation list.
 
@@ -108,9 +108,9 @@ class TokenCodec:
     """Signs and verifies tokens, and caches the results of verification.
 
     Args:
-        issuer: Returns this cluster's issuer name.
+        issuer: A function that returns this cluster's issuer name.
         services: This process's services, which are the audiences that it accepts.
-        wall: Returns the current Unix time.
+        wall: A function that returns the current Unix time.
     """
 
     def __init__(
@@ -127,9 +127,9 @@ class TokenCodec:
         self._signed: dict[str, _TokenClaims] = {}
         """The claims of tokens with a verified signature, oldest first."""
         self._known: dict[str, Identity] = {}
-        """The identities of those tokens that are also currently valid."""
+        """The identities of the verified tokens that are currently valid."""
         self._public: dict[str, Any] = {}
-        """The imported public keys that have verified them, by key ID."""
+        """The public keys that have been imported to verify signatures, keyed by key ID."""
         self._private: tuple[str, Any] = ("", None)
 
     def changed(self) -> None:
@@ -197,7 +197,8 @@ class TokenCodec:
     def verify(self, token: str) -> Identity:
         """Verify a token and return its identity.
 
-        This takes about 0.3 ms the first time, and 5 µs after the cache has been invalidated.
+        This takes about 0.3 ms for a new token, and 5 µs to revalidate a known token after the
+        cache has been invalidated.
 
         Raises:
             UnknownKeyError: If this node doesn't have the signing key.
@@ -239,12 +240,12 @@ class TokenCodec:
             raise _invalid_token(f"its claims are malformed: {error}") from error
 
     def _key(self, found: Any) -> Any:
-        """Look up the key by `kid`, the only choice that the untrusted header gets to make."""
+        """Look up the signing key by `kid`. Nothing else in the header is trusted."""
         id = found.headers().get("kid")
         key = self._machine.keys.get(id) if isinstance(id, str) else None
         if key is None:
             raise UnknownKeyError(
-                "the token was signed with an unknown or expired key; get a new one",
+                "the token was signed with an unknown or expired key; request a new token",
                 reason="unauthenticated",
             )
         if id not in self._public:
@@ -293,7 +294,7 @@ def claims_of(token: str) -> dict[str, Any]:
 
 
 def digest(secret: str) -> bytes:
-    """Return the SHA-256 of a code or refresh token. They are random, so they need no salt."""
+    """Return the SHA-256 digest of a code or refresh token, which is too random to need a salt."""
     return sha256(secret.encode()).digest()
 
 

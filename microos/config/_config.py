@@ -2,8 +2,8 @@
 
 A path names a document and, optionally, a field within it: `orders.limits.per_minute` is the field
 `limits.per_minute` of the document `orders`. Reads are local and never touch the network. Writes go
-through the Raft log and are applied exactly once. Writing one field leaves the others alone, so
-nodes can update different fields of a document concurrently.
+through the Raft log and are applied exactly once. Writing one field doesn't affect the other
+fields, so nodes can update different fields of a document concurrently.
 
 Reads merge the cluster's documents with those from files, a URL, environment variables and
 overrides (`_resolver.py`).
@@ -67,11 +67,11 @@ class ConfigItem(msgspec.Struct, frozen=True):
     version: int
     """The number of times that the document has changed, or 0 if it has never existed."""
     revision: int
-    """The log position of the document's latest change, or 0 if it doesn't exist."""
+    """The Raft log position of the document's latest change, or 0 if it doesn't exist."""
     is_stale: bool = False
     """Whether this node may have missed changes, because it is partitioned or there is no leader.
 
-    A client notices this within 5 seconds of a change that it has missed.
+    A client node detects a missed change within 5 seconds.
     """
 
 
@@ -97,7 +97,7 @@ class ConfigVersion(msgspec.Struct, frozen=True):
     run with an account.
     """
     reason: str
-    """The comment that the author gave, if any."""
+    """The comment that the author supplied with the change, if any."""
     is_deleted: bool
     """Whether this change deleted the document."""
     value: Any
@@ -109,10 +109,10 @@ class Config(Handle):
 
     A *path* names a document and, optionally, a field within it, separated by dots:
     `orders.limits.per_minute`. Every node holds a replica of all documents, so the synchronous
-    methods do no I/O. Writes go through the Raft log; if one is cancelled, it may or may not take
-    effect.
+    methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may or may not
+    take effect.
 
-    Methods that take a path raise `LimitError` if it is malformed or too long, and
+    Methods that take a path raise `LimitError` if the path is malformed or too long, and
     `UnauthorizedError` if the access policy denies the operation.
 
     Example:
@@ -217,8 +217,8 @@ class Config(Handle):
     ) -> Watch[ConfigItem]:
         """Return an async iterator that yields the item at `path` now and after each change.
 
-        A slow reader skips intermediate states but always receives the latest. After a delete, the
-        item's value is None.
+        A slow reader skips intermediate states but always receives the latest one. After a delete,
+        the item's value is None.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
@@ -251,7 +251,7 @@ class Config(Handle):
     ) -> tuple[ConfigErrorDetail, ...]:
         """Validate a proposed document against every running process, without changing anything.
 
-        Each process checks it against the types that it has declared with `value`.
+        Each process checks the document against the types that it has declared with `value`.
 
         Args:
             name: The name of a whole document.
@@ -276,7 +276,8 @@ class Config(Handle):
         """Return the validation errors that `set` would cause, and the nodes that didn't respond.
 
         Errors that the document already has in unrelated fields are left out, so that they don't
-        block other changes. This raises the errors of `set` that the local replica can predict.
+        block other changes. If the local replica shows that `set` would fail, this raises the same
+        exception.
         """
         data = _encode_value(path, value)
         command = self._cluster.build_command(path, data, DEFAULT, if_version, "", secret)
@@ -330,7 +331,7 @@ class Config(Handle):
                 but the cluster has no secret, or if a secret would be replaced by plaintext.
             NoQuorumError: If a quorum of voters didn't respond. Nothing was changed.
             UncertainError: If the change may or may not have been applied.
-            OverloadedError: If the log was busy with earlier commands until the deadline.
+            OverloadedError: If the Raft log was still backlogged when the timeout expired.
             TypeError: If the value can't be encoded, or an argument has the wrong type.
 
         Example:
@@ -357,7 +358,7 @@ class Config(Handle):
     ) -> int:
         """Delete the document or field at `path`, and return the document's new version.
 
-        Deleting something that doesn't exist has no effect. This raises the same errors as `set`.
+        Deleting a path that doesn't exist has no effect. This raises the same errors as `set`.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
@@ -451,7 +452,7 @@ class Config(Handle):
     ) -> tuple[AuditRecord, ...]:
         """Return the audit records of the documents that this process may read, newest first.
 
-        Every node holds the latest 10,000 records. No filter applies by default.
+        Every node holds the latest 10,000 records. By default, the records are not filtered.
 
         Args:
             name: Only include changes to this document.
@@ -460,7 +461,7 @@ class Config(Handle):
             until: Only include changes at or before this Unix time.
             limit: The maximum number of records to return. Defaults to 100.
             offset: The number of matching records to skip. Defaults to 0.
-            reverse: If true, return the oldest first.
+            reverse: If true, return the oldest records first.
             namespace: The documents' namespace. Defaults to `"default"`.
         """
         found = (

@@ -1,7 +1,7 @@
 """The cluster's layer of the configuration: reading and changing its replicated documents.
 
-Every change passes through `ClusterDocuments.write`, which checks authorization and keeps secrets
-from being replaced by plaintext. `_machine.py` applies the change on every node.
+Every change passes through `ClusterDocuments.write`, which checks authorization and prevents
+secrets from being replaced by plaintext. `_machine.py` applies the change on every node.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ TIMEOUT = 5.0
 
 
 class ClusterDocuments:
-    """One node's access to the replicated documents.
+    """A node's interface for reading and writing the replicated config documents.
 
     Args:
         node_name: The name of this node, which is recorded as the author of its changes.
-        on_event: Receives the events of the state machine.
+        on_event: A callback that receives the state machine's events.
     """
 
     def __init__(self, kernel: Kernel, node_name: str, on_event: Callable[[object], None]) -> None:
@@ -150,8 +150,8 @@ class ClusterDocuments:
         item = versions.get(Version(version))
         if item is None:
             raise RejectedError(
-                f"config document {name!r} has no version {version} in its history; choose one "
-                "that `microos config history` lists"
+                f"config document {name!r} has no version {version} in its history; run "
+                "`microos config history` to list the available versions"
             )
         if not (fields and item.document):
             return item.document or None
@@ -195,7 +195,7 @@ class ClusterDocuments:
         if keyring is None:
             raise RejectedError(
                 f"config {path!r} cannot be encrypted, because the cluster has no secret; "
-                "start its nodes with one from `microos keygen`"
+                "generate one with `microos keygen` and set it on every node"
             )
         return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12))
 
@@ -212,11 +212,11 @@ class ClusterDocuments:
                 stamp = self._hlc.tick(self._clock.wall())
                 metadata = item.version, self._author(), stamp, "re-encrypt with the new secret"
                 command = PutDocument(*item.key, encode_in_order(new), *metadata)
-                with suppress(ConflictError):  # The concurrent change has used the new secret.
+                with suppress(ConflictError):  # The concurrent change already used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
 
     def _author(self) -> str:
-        """Return this node's name, prefixed with the account of a running admin operation."""
+        """Return this node's name, prefixed with the acting account during an admin operation."""
         acting = actor.get()
         if acting is None or acting.identity is None:
             return self._node_name
@@ -224,7 +224,7 @@ class ClusterDocuments:
         return f"{account}@{self._node_name}"
 
     def _unclaimed(self) -> HandoverBacklog | None:
-        """Report the documents as a backlog if stopping the last nodes would lose them."""
+        """Return a handover backlog if the documents would be lost when the last nodes stop."""
         kernel, count = self._kernel, self.machine.count
         if (
             not (count and kernel.log.is_local)

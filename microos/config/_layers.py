@@ -2,9 +2,10 @@
 
     file  <  url  <  cluster  <  environment  <  override          later wins
 
-Maps are merged field by field, and any other value replaces the one below it. That includes null,
-unlike in JSON Merge Patch (RFC 7396), where it would remove the field and so bring back its
-default. Like the cluster, layers hold their documents encoded, so that readers can't mutate them.
+Maps are merged field by field, and any other value replaces the value from the lower layer. That
+includes null, unlike in JSON Merge Patch (RFC 7396), where null would remove the field and thereby
+restore its default. Like the state machine, each layer stores its documents in encoded form, so
+that readers can't mutate them.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ class ConfigSource(msgspec.Struct, frozen=True):
     name: str
     """The file's path or the URL. It is empty for the other layers."""
     state: Literal["ok", "loading", "failed", "stale"]
-    """The source's health. A `failed` source keeps serving its last good documents, and `stale`
-    means that this node has no leader and may have missed changes.
+    """The source's health. A `failed` source continues to serve its last valid documents, and
+    `stale` means that this node has no leader and may have missed changes.
     """
     documents: int
     """The number of documents in the source."""
@@ -57,7 +58,10 @@ class SourceReader(Protocol):
     """Reads one source. `read` runs in a worker thread."""
 
     def read(self) -> dict[str, bytes]:
-        """Return all documents, as the same object if nothing has changed. May raise anything."""
+        """Return all documents, reusing the previous result object if nothing has changed.
+
+        This may raise any exception.
+        """
 
 
 class LocalSource:
@@ -67,7 +71,9 @@ class LocalSource:
         self.layer: ConfigLayer = layer
         self.name = name
         self.documents: Mapping[str, bytes] = {}
-        """Always replaced rather than mutated, because other threads read it."""
+        """The encoded documents by name. The mapping is replaced rather than mutated, because other
+        threads read it.
+        """
         self.error = ""
         self._read_at: float | None = None
 
@@ -114,13 +120,13 @@ def is_map(plain: Any) -> bool:
 def apply_changes(stored: Any, before: Any, after: Any) -> Any:
     """Apply to `stored` only the fields in which `after` differs from `before`.
 
-    `before` is `stored` after a round trip through a declared type. Fields that the type lacks,
-    fills in with defaults or normalizes therefore stay as they were stored.
+    `before` is `stored` after a round trip through a declared type. As a result, a field retains
+    its stored form even if the type omits it, supplies a default for it or normalizes it.
     """
     if not (is_map(before) and is_map(after) and (is_map(stored) or stored is None)):
         return after
     if [key for key in before if key in after] != [key for key in after if key in before]:
-        return after  # A dict has been reordered.
+        return after  # The keys were reordered, so replace the whole dict.
     changed = {k: v for k, v in (stored or {}).items() if k in after or k not in before}
     for key, value in after.items():
         is_assigned = key in before.get(UNSET, ()) and key not in after.get(UNSET, ())

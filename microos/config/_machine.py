@@ -1,10 +1,10 @@
 """State machine 2: the cluster's config documents, keyed by (namespace, name).
 
-Documents are stored in the shortest MessagePack encoding, with their keys in the order written, so
+Documents are stored in the shortest MessagePack encoding, with their keys in insertion order, so
 they are byte-identical on every node.
 
-`version` counts a document's changes. It keeps counting when a document is deleted and recreated,
-so a compare-and-set never mistakes a new document for an old one (the ABA problem); tombstones are
+`version` counts a document's changes. It isn't reset when a document is deleted and recreated, so a
+compare-and-set never mistakes a new document for an old one (the ABA problem); tombstones are
 retained for the `DOCUMENTS_MAX` most recently deleted documents. `revision` is a change's position
 in the Raft log. Patches are applied here rather than by the client, so nodes can update different
 fields of a document concurrently.
@@ -51,14 +51,14 @@ _decode_value: Decoder[Any] = Decoder(Any)
 
 class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     documents: tuple[StoredDocument, ...] = ()
-    """Sorted by revision."""
+    """The current documents and tombstones, sorted by revision."""
     audit: AuditSnapshot | None = None
     earlier: tuple[StoredDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
 
 
 class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
-    """All documents of the cluster."""
+    """The state machine that stores all of the cluster's config documents."""
 
     number = NUMBER
     name = "config"
@@ -71,7 +71,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         self._deleted: dict[_Key, StoredDocument] = {}
         """Tombstones of deleted documents, oldest first."""
         self._bytes = 0
-        """The total size of all documents."""
+        """The total size of all documents, in bytes."""
         self._earlier: dict[Revision, StoredDocument] = {}
         """Earlier versions of all documents, in the order in which they were replaced."""
         self._earlier_of: dict[_Key, deque[Revision]] = {}
@@ -124,7 +124,8 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
             if len(self._deleted) > limits.DOCUMENTS_MAX:
                 forgotten = next(iter(self._deleted))
                 self._forget(forgotten)
-                while forgotten in self._earlier_of:  # Its version numbers will restart at 1.
+                # If the document is recreated, its version numbers will restart at 1.
+                while forgotten in self._earlier_of:
                     self._drop_earlier(self._earlier_of[forgotten][0])
             return
         self._documents[key] = item
@@ -148,7 +149,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         item = self._earlier.pop(revision)
         key = item.key
         self._earlier_bytes -= len(item.document)
-        # The oldest version overall is also the oldest of its document.
+        # Versions are evicted oldest first, so this is also the oldest version of its document.
         self._earlier_of[key].popleft()
         if not self._earlier_of[key]:
             del self._earlier_of[key]
@@ -156,25 +157,25 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     def _check_capacity(
         self, key: _Key, current: StoredDocument | None, document: bytes | None
     ) -> None:
-        """Reject growth beyond the limits. Deleting and shrinking are always allowed."""
+        """Reject a change that would exceed a limit. Deletes and smaller values always pass."""
         if document is None:
             return
         if len(document) > limits.DOCUMENT_MAX:
             raise LimitError(
                 f"config document {key[1]!r} would be {len(document)} bytes, which exceeds the "
-                f"limit of {limits.DOCUMENT_MAX}; split it"
+                f"limit of {limits.DOCUMENT_MAX}; split it into smaller documents"
             )
         if current is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
                 f"config document {key[1]!r} cannot be created: there are already "
-                f"{limits.DOCUMENTS_MAX}; delete some first",
+                f"{limits.DOCUMENTS_MAX} documents; delete some first",
                 reason="count",
             )
         grown = len(document) - (0 if current is None else len(current.document))
         if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
             raise LimitError(
                 f"config document {key[1]!r} cannot grow: all documents are limited to a total of "
-                f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete some first",
+                f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete unused documents first",
                 reason="quota",
             )
 
@@ -197,7 +198,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         return _document_after(command, current)
 
     def version_of(self, namespace: str, name: str) -> Version:
-        """Return a document's version, which counts deletes too, or 0 if it never existed."""
+        """Return a document's version, counting deletes as changes, or 0 if it never existed."""
         return self._latest((namespace, name)).version
 
     def history(self, namespace: str, name: str) -> tuple[StoredDocument, ...]:
@@ -366,13 +367,13 @@ def _decode_plain(data: bytes) -> Any:
     if not plain:
         raise RejectedError(
             "config: a value may contain only maps with string keys, lists, strings, byte strings, "
-            f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} deep"
+            f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} levels deep"
         )
     return value
 
 
 def is_plain(value: Any, depth: int = limits.DOCUMENT_DEPTH_MAX) -> bool:
-    """Return whether a document may contain the value."""
+    """Return whether a value consists only of types that are allowed in a document."""
     match value:
         case dict():
             return depth > 0 and all(

@@ -9,7 +9,8 @@ import msgspec
 
 from microos._base.types import Revision, Version
 
-# Commands. `if_version` is the expected version: 0 if the document must not exist, None for any.
+# Commands. `if_version` is the expected version: 0 means that the document must not exist, and None
+# matches any version.
 
 
 class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -21,7 +22,7 @@ class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
     if_version: int | None = None
     author: str = ""
     hlc: int = 0
-    """The author's hybrid logical clock, for display only."""
+    """The author's hybrid logical clock timestamp, which is used only for display."""
     reason: str = ""
     """The author's comment, for display only."""
 

@@ -1,7 +1,7 @@
 """Resolves a config path on one node, across the cluster's documents and the local sources.
 
-The resolver owns the layers (`_layers.py` gives their order), polls files and URLs, holds the
-overrides, and wakes the watches of a document whenever any of its layers changes.
+The resolver owns the layers (`_layers.py` defines their precedence), polls files and URLs, holds
+the overrides, and notifies a document's watchers whenever any of its layers changes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ FILE_INTERVAL = 0.5
 
 
 class ConfigSourceFailed(msgspec.Struct, frozen=True):
-    """A source couldn't be read, so its last good documents stay in use."""
+    """A config source couldn't be read, so its last valid documents remain in effect."""
 
     _logged_as = ("warning", "source_failed")
 
@@ -49,7 +49,7 @@ class ConfigSourceFailed(msgspec.Struct, frozen=True):
 
 
 class ConfigSourceRecovered(msgspec.Struct, frozen=True):
-    """A source that was failing has been read successfully."""
+    """A config source that previously failed has been read successfully."""
 
     _logged_as = ("info", "source_recovered")
 
@@ -57,7 +57,7 @@ class ConfigSourceRecovered(msgspec.Struct, frozen=True):
 
 
 class ConfigResolver:
-    """All layers of the configuration, as one node sees them.
+    """All layers of the configuration, as seen by one node.
 
     Args:
         node_name: The name of this node.
@@ -76,10 +76,10 @@ class ConfigResolver:
         self._access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
         self._below: list[LocalSource] = []
-        """The layers below the cluster's, lowest first."""
+        """The layers that the cluster's documents override, in ascending order of precedence."""
         self._above: list[LocalSource] = []
         self._overrides: dict[str, bytes] = {}
-        """Encoded values by path."""
+        """The encoded override values, keyed by path."""
         settings = kernel.settings.config
         if settings.files or settings.url:
             self._add_readers(settings)
@@ -87,7 +87,7 @@ class ConfigResolver:
             self._above.append(self.environment())
 
     def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> LocalSource:
-        """Return the environment's layer, with the values at `path` parsed by their type."""
+        """Return the environment layer, parsing the values at `path` as their declared type."""
         assignments = self._kernel.settings.config.values or ()
         values = parse_assignments(assignments, path.split("."), codec.shape)
         source = LocalSource("environment")
@@ -97,7 +97,7 @@ class ConfigResolver:
     def documents_of(
         self, path: str, namespace: str, environment: LocalSource | None = None
     ) -> list[bytes]:
-        """Return the encoded document from each layer that has it, lowest layer first.
+        """Return the encoded document from each layer that defines it, lowest layer first.
 
         Args:
             environment: A replacement for the environment's layer, parsed for a declared type.
@@ -165,7 +165,7 @@ class ConfigResolver:
         return _documents_named(sources, name)
 
     def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
-        """Return the cluster's document, followed by the scoped ones that amend it on this node."""
+        """Return the cluster's document, followed by the scoped documents that apply here."""
         found = []
         for suffix in self._suffixes:
             item = self._machine.get(namespace, name + suffix)
@@ -176,7 +176,7 @@ class ConfigResolver:
     # Overrides.
 
     def override(self, path: str, data: bytes) -> None:
-        """Override the value at `path` with an encoded one."""
+        """Override the value at `path` with the encoded value `data`."""
         if path not in self._overrides and len(self._overrides) >= limits.CONFIG_OVERRIDES:
             raise LimitError(
                 f"config {path!r} cannot be overridden: there are already "
@@ -214,7 +214,7 @@ class ConfigResolver:
             # Read synchronously, so that the values are available as soon as the node is open.
             try:
                 source.replace(reader.read(), self._clock.now())
-            except Exception as error:  # No failure here should block the other sources.
+            except Exception as error:  # One failing source must not block the others.
                 self._source_failed(source, describe_error(error))
             self._kernel.tasks.on_start(partial(self._poll, source, reader, FILE_INTERVAL))
         if settings.url:
@@ -231,7 +231,7 @@ class ConfigResolver:
         while True:
             try:
                 documents = await read(reader, limiter)
-            except Exception as error:  # After any failure, the last good documents stay in use.
+            except Exception as error:  # On any failure, keep using the last valid documents.
                 self._source_failed(source, describe_error(error))
             else:
                 if source.error:
@@ -257,7 +257,7 @@ class ConfigResolver:
         return self._watches.watch(f"{namespace}/{parse_path(path)[0]}", current, convert)
 
     def _notify(self, names: Iterable[str]) -> None:
-        """Wake the watches of documents that changed in a local layer."""
+        """Notify the watchers of the documents that changed in a local layer."""
         for name in names:
             self._watches.notify(f"{DEFAULT}/{name}")
 
@@ -279,7 +279,7 @@ class ConfigResolver:
 
 
 def _documents_named(sources: Iterable[LocalSource], name: str) -> list[bytes]:
-    """Return the document `name` of each source that has it."""
-    # Read each `documents` only once, because another thread may replace it.
+    """Return the document called `name` from each source that defines it."""
+    # Read each source's `documents` attribute only once, because another thread may replace it.
     found = (source.documents.get(name) for source in sources)
     return [document for document in found if document is not None]

@@ -45,7 +45,7 @@ def reencrypt_secrets(value: Any, keyring: Keyring, entropy: Callable[[int], byt
         try:
             return {FIELD: keyring.encrypt_value(keyring.decrypt_value(ciphertext), entropy(12))}
         except DecryptionError:
-            return secret  # Its key was retired too early.
+            return secret  # The key was retired too early, so this can't be decrypted.
 
     return resolve(value, [], reencrypt)
 
@@ -68,14 +68,14 @@ def secret_reader(secrets: SecretsMode, keyring: Keyring | None, path: str) -> C
         except DecryptionError as error:
             raise RejectedError(
                 f"config {path!r} was encrypted with a cluster secret that this process does not "
-                "have; add the old one to MICROOS_SECRET, or set the value again"
+                "have; add the old secret to MICROOS_SECRET, or set the value again"
             ) from error
 
     return read_secret
 
 
 def may_contain_secrets(document: bytes) -> bool:
-    """Check an encoded document for secrets with a substring search, which has false positives."""
+    """Check an encoded document for secrets by substring search. May return false positives."""
     return _MARK in document
 
 

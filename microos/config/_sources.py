@@ -99,13 +99,14 @@ def parse(suffix: str, data: bytes) -> Documents:
         ValueError: If the data is empty, too large or malformed.
     """
     if len(data) > limits.CONFIG_SOURCE_MAX:
-        raise ValueError(f"expected at most {limits.CONFIG_SOURCE_MAX} bytes")
-    if not data:  # This is valid TOML, but is more likely a full disk or a partial write.
-        raise ValueError("it is empty; add a comment if that is intended")
+        raise ValueError(f"the source exceeds the limit of {limits.CONFIG_SOURCE_MAX} bytes")
+    # An empty file is valid TOML, but usually indicates a full disk or a partial write.
+    if not data:
+        raise ValueError("it is empty; if this is intentional, add a comment to the file")
     try:
         return encode_documents(_decode(suffix, data))
     except RecursionError as error:
-        raise ValueError("it is nested too deeply") from error
+        raise ValueError("the data is nested too deeply") from error
 
 
 def _decode(suffix: str, data: bytes) -> Any:
@@ -134,11 +135,11 @@ async def read(reader: SourceReader, limiter: trio.CapacityLimiter) -> Documents
     This propagates any exception from the reader, and raises `TimeoutError` after `TIMEOUT`.
 
     Args:
-        limiter: A single-token limiter, so that a hung source ties up at most one thread.
+        limiter: A capacity limiter of size 1, so that a hung source ties up at most one thread.
     """
     with trio.move_on_after(TIMEOUT):
         return await trio.to_thread.run_sync(reader.read, abandon_on_cancel=True, limiter=limiter)
-    raise TimeoutError(f"it did not respond within {TIMEOUT:g} s")
+    raise TimeoutError(f"the source did not respond within {TIMEOUT:g} s")
 
 
 def describe_error(error: Exception) -> str:

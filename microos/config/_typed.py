@@ -1,8 +1,8 @@
 """Conversion of plain config values to the type that an application has declared.
 
-Files and environment variables often contain strings where the type has something else. `"100"` is
-therefore accepted as a number, `"true"` as a boolean, and `"1m30s"`, `"PT1M30S"` or 90 as a
-`timedelta`.
+Files and environment variables often contain strings where the declared type expects another kind
+of value. `"100"` is therefore accepted as a number, `"true"` as a boolean, and `"1m30s"`,
+`"PT1M30S"` or 90 as a `timedelta`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
 
 
 def _convert_durations(plain: Any, shape: Shape) -> Any:
-    """Return a copy in which strings such as `1m30s` are durations where the type expects them."""
+    """Return a copy with strings such as `1m30s` parsed wherever the type expects a duration."""
     if isinstance(plain, dict):
         return {
             key: _convert_durations(item, _lookup_field(shape, key)[1])
@@ -93,7 +93,7 @@ def parse_assignments(
 
 
 def _parse_value(text: str, shape: Shape) -> Any:
-    """Parse a string from the environment as JSON, unless its type is represented as a string."""
+    """Parse an environment variable's value as JSON, unless the declared type takes a string."""
     members = members_of(shape)
     if [member.cls for member in members] == [bool] and text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
@@ -106,7 +106,8 @@ def _parse_value(text: str, shape: Shape) -> Any:
         return None if shape.is_nullable or not all(accepts_string) else text
     if all(accepts_string):
         return text
-    # Unless the type says otherwise, "1.10" and "1234e56" must not be normalized as numbers.
+    # Unless the declared type requires a number, values such as "1.10" and "1234e56" must remain
+    # strings, because parsing them would change their spelling.
     is_open = any(accepts_string) or any(member.kind == "any" for member in members)
     is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
     is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64

@@ -55,11 +55,11 @@ class ConfigErrorDetail(msgspec.Struct, frozen=True):
     path: str
     """The path of the invalid field."""
     message: str
-    """What is wrong with the field."""
+    """A description of why the field is invalid."""
 
 
 class ConfigValueRejected(msgspec.Struct, frozen=True):
-    """A value doesn't match its declared type, so the last valid value stays in use."""
+    """A config value doesn't match its declared type, so the last valid value remains in effect."""
 
     _logged_as = ("warning", "value_ignored")
 
@@ -71,13 +71,15 @@ class _ValueSnapshot(msgspec.Struct, frozen=True):
     """The value at a path before or after an update."""
 
     data: bytes
-    """Kept encoded, so that one update callback can't mutate the result of another."""
+    """The value, stored in encoded form so that one update callback can't mutate the result of
+    another.
+    """
     version: int
     """The document's version."""
 
 
 class _ValueUpdateTarget(msgspec.Struct, frozen=True):
-    """Adapts one path to `_cluster/combiner.py`."""
+    """Adapts a config path to the interface that `_cluster/combiner.py` expects."""
 
     _kernel: Kernel
     _resolver: ConfigResolver
@@ -115,7 +117,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
 
 
 class ConfigValue(Handle, Generic[T]):
-    """A typed handle to a config value. Don't instantiate it; call `Config.value`.
+    """A typed handle to a config value. Use `Config.value` to create one.
 
     Strings are accepted for numbers, booleans and durations, such as `"100"`, `"true"` and
     `"1m30s"`. If a write is cancelled, it may or may not take effect.
@@ -143,13 +145,13 @@ class ConfigValue(Handle, Generic[T]):
         self._environment = resolver.environment(path, self._codec)
         self._namespace = namespace
         self._valid = b""
-        """The last valid value, encoded, or empty if there hasn't been one."""
+        """The last valid value in encoded form, or empty if no valid value has been read yet."""
         self._last_error = ""
         """The validation error last reported for the current value, to avoid logging it twice."""
 
     @property
     def current(self) -> T:
-        """The value from the local replica, or the type's defaults if none is set.
+        """The value from the local replica, or the type's defaults if no value is set.
 
         If a new value fails validation, the node logs the error once and keeps returning the last
         valid value. Reading this does no I/O.
@@ -231,7 +233,8 @@ class ConfigValue(Handle, Generic[T]):
         return await in_node(self._update(change, timeout, caller_executor()))
 
     async def _update(self, change: Callable[[T], T], timeout: float, run: Executor) -> T:
-        # Authorize up front rather than at the write, because `change` sees the current value.
+        # Check authorization now rather than at write time, because `change` is given the current
+        # value.
         self._cluster.require("config.write", self._namespace, document_name(self._path))
         results: list[T] = []
 
@@ -298,7 +301,8 @@ class DeclaredValues:
     """The typed handles that this process has created, against which new values are validated.
 
     Args:
-        executor: Runs the application's validators when another node proposes a value.
+        executor: The executor that runs the application's validators when another node proposes a
+            value.
     """
 
     def __init__(self, kernel: Kernel, resolver: ConfigResolver, executor: Executor) -> None:
@@ -310,7 +314,8 @@ class DeclaredValues:
             "config.updates", runtime.clock, runtime.random("config.updates"), kernel.tasks.spawn
         )
         kernel.telemetry.add_queues(self._updates.queues)
-        # A handle remembers its last valid value, so the same declaration must return it again.
+        # Each handle remembers its last valid value, so repeated declarations must return the same
+        # handle.
         self._cached: Callable[[str, Any, str], ConfigValue[Any]] = lru_cache(limits.CONFIG_VALUES)(
             self._create
         )

@@ -76,7 +76,9 @@ BODY_MAX = 2 * MIB
 """The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
 QUEUE_TIMEOUT = 10.0
-"""Seconds that a request may wait for a thread. By then, its client has probably given up."""
+"""Seconds that a request may wait for a worker thread. After that long, the client has probably
+given up.
+"""
 
 HEARTBEAT_INTERVAL = 1.0
 """Seconds after which an idle stream sends a keep-alive comment and revalidates its token."""
@@ -85,16 +87,18 @@ TOKEN_SCOPE_KEY = "microos.token"
 """The ASGI scope key under which `GuardMiddleware` stores the result of `authenticate`."""
 
 LOGINS_MAX, LOGINS_WAITING = 8, 64
-"""Limits on running and queued OAuth requests, so that they can't exhaust the threads."""
+"""Limits on running and queued OAuth requests, so that they can't exhaust the thread pool."""
 
 ACTIONS_MAX, ACTIONS_WAITING = 64, 256
-"""Limits on running and queued API requests that call, change or publish something."""
+"""Limits on running and queued API requests that call a service, write data or publish."""
 
 READS_MAX, READS_WAITING = 32, 256
 """Limits on running and queued API reads, which can block on unresponsive nodes."""
 
 LOGINS_PER_CLIENT = 32
-"""The limit on pending OAuth requests per client, so that one can't lock out all the others."""
+"""The maximum number of pending OAuth requests per client, so that a single client can't lock out
+all the others.
+"""
 
 
 def create_app(node: Any = None) -> Starlette:
@@ -178,11 +182,11 @@ def _health(node: str, problem: str, **more: Any) -> Response:
 
 
 class SlowRequestThreads:
-    """A bounded thread pool for slow requests, which keeps them from starving health probes.
+    """A bounded thread pool for slow requests, so that they can't starve health probes.
 
     Args:
         count: The maximum number of concurrent requests.
-        waiting: The maximum number of queued requests. Any more are rejected.
+        waiting: The maximum number of queued requests. Further requests are rejected.
     """
 
     def __init__(self, count: int, waiting: int) -> None:
@@ -191,7 +195,7 @@ class SlowRequestThreads:
 
     @cached_property
     def _limiter(self) -> anyio.CapacityLimiter:
-        """Created on first use, because it belongs to the server's event loop."""
+        """The capacity limiter, created lazily because it is bound to the server's event loop."""
         return anyio.CapacityLimiter(self._count)
 
     async def run(self, function: Callable[[], T]) -> T:
@@ -219,7 +223,7 @@ async def read_body(request: Request) -> bytes:
     async for part in request.stream():
         body += part
         if len(body) > BODY_MAX:
-            raise LimitError(f"the request body exceeds {BODY_MAX} bytes; send a smaller one")
+            raise LimitError(f"the request body exceeds {BODY_MAX} bytes")
     return bytes(body)
 
 
@@ -287,7 +291,8 @@ class GuardMiddleware:
                 response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
             await response(scope, receive, send)
             return
-        # Names may contain a slash, so route on the path before `%2F` is decoded.
+        # Path parameters may contain slashes, so route on the raw path, in which `%2F` is still
+        # encoded.
         root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
         scope["path"] = root + raw[len(quote(root)) :]
         with internal_work() if scope.get("method") == "GET" else nullcontext():
@@ -365,7 +370,7 @@ class OperationApp:
         if self._readers >= self._binding.operation.readers:
             raise OverloadedError(
                 f"the node is already streaming {request.url.path} to {self._readers} readers; "
-                "close one of them"
+                "close one of those streams first"
             )
         self._readers += 1
         reader = None
@@ -373,7 +378,8 @@ class OperationApp:
             reader = await self._threads.run(
                 partial(self._endpoint.subscribe, _api_request(request))
             )
-            # Waiting until the operation has started lets its errors determine the status.
+            # Wait for the operation to start before sending the headers, so that an early error can
+            # still set the status code.
             chunks = _until_stopped(reader, await _read(reader, READ_TIMEOUT), request)
             response = StreamingResponse(chunks, headers=HEADERS, media_type="text/event-stream")
             await response(request.scope, request.receive, send)
@@ -386,12 +392,13 @@ class OperationApp:
 async def _until_stopped(
     reader: StreamReader, chunk: bytes, request: Request
 ) -> AsyncIterator[bytes]:
-    # Uvicorn waits for all responses without telling them that it is stopping, so find the server
-    # and poll it. It is either the SIGTERM handler's owner or, under `HttpServer`, in the app
-    # state.
+    # On shutdown, uvicorn waits for all responses to finish but doesn't notify them, so we have to
+    # poll the server's `should_exit` flag. `HttpServer` stores the server in the app state;
+    # otherwise, we find it through its SIGTERM handler.
     handler = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     server = getattr(request.app.state, "server", handler)
-    # It's too late for an error status. A client that reconnects receives the error.
+    # The headers have been sent, so it's too late for an error status. The client will receive the
+    # error when it reconnects.
     with suppress(*REQUEST_ERRORS):
         while chunk and not getattr(server, "should_exit", False):
             yield chunk
@@ -399,7 +406,8 @@ async def _until_stopped(
 
 
 async def _read(reader: StreamReader, timeout: float) -> bytes:
-    # The reader limit bounds these threads, and cancelling the reader stops an abandoned one.
+    # The limit on stream readers bounds the number of these threads, and an abandoned thread exits
+    # when its reader is cancelled.
     return await anyio.to_thread.run_sync(
         reader.read, timeout, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)
     )

@@ -20,10 +20,14 @@ from microos.router._choice import SelectedInstance
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
 UNAVAILABLE = 503
-"""The instance can't serve requests, which counts against its circuit breaker."""
+"""The status code for an instance that can't serve requests. It counts as a failure for the
+instance's circuit breaker.
+"""
 
 UPSTREAM_FAILED = (502, 504)
-"""One of the instance's dependencies has failed, which doesn't trip its circuit breaker."""
+"""The status codes for a failure in one of the instance's dependencies. They don't trip the
+instance's circuit breaker.
+"""
 
 
 class HttpAttempt:
@@ -60,12 +64,12 @@ class HttpAttempt:
             try:
                 self.next = self._node.router.select(self._service, after=self._choice)
             except MicroosError:
-                pass  # No retry is possible, so the application gets this attempt's outcome.
+                pass  # No retry is possible, so report this attempt's outcome to the application.
         return self.next is not None
 
 
 def attempts(node: Any, service: str, *, may_retry: bool) -> Iterator[HttpAttempt]:
-    """Yield the first attempt of a request, and a further one after each retryable failure."""
+    """Yield an attempt for the initial request, and another after each retryable failure."""
     choice: SelectedInstance | None = node.router.select(service)
     while choice is not None:
         attempt = HttpAttempt(node, service, choice, may_retry=may_retry)
@@ -76,8 +80,9 @@ def attempts(node: Any, service: str, *, may_retry: bool) -> Iterator[HttpAttemp
 def is_service(node: Any, host: str, port: int | None) -> bool:
     """Return whether a URL's host should be resolved as a service name.
 
-    An unknown name with neither a dot nor a port counts as a service, so that the resulting error
-    names the missing service. With a port, as in `http://keycloak:8080`, it is an ordinary host.
+    An unknown name with neither a dot nor a port is treated as a service, so that the resulting
+    error names the missing service. An unknown name with a port, as in `http://keycloak:8080`, is
+    treated as an ordinary host.
     """
     is_address = "." in host or ":" in host or host == "localhost" or port is not None
     return bool(node.discovery.instances(host)) or not is_address

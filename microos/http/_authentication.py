@@ -8,8 +8,8 @@
     application = WsgiAuthMiddleware(application)                             Django, in wsgi.py
 
 The node verifies tokens locally. Calls made during the request carry the token, so handlers in
-other services see the same account. The identity lasts until the request is complete, including any
-streamed response and Starlette background tasks (see `acting_as`).
+other services see the same account. The identity remains in effect until the request is complete,
+including any streamed response and Starlette background tasks (see `acting_as`).
 
 Source: RFC 6750, bearer tokens.
 """
@@ -96,8 +96,8 @@ class NoParentheses:
 def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     """Return a FastAPI dependency that authenticates a request and provides its `Identity`.
 
-    A request without a valid bearer token gets a 401 response, and one whose token lacks the scope
-    gets a 403.
+    A request without a valid bearer token is rejected with status 401, and a request whose token
+    lacks the scope is rejected with status 403.
 
     Args:
         scope: The scope that the token must have. By default, any valid token is accepted.
@@ -129,7 +129,8 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     account = Depends(checked)
 
     async def identity(request: Any, found: Any = account) -> AsyncIterator[Any]:
-        for name in ("app", "router"):  # In a mounted app, `router` is the outer app's.
+        # In a mounted app, `router` refers to the outer app's router.
+        for name in ("app", "router"):
             _RequestBoundary.install(request.scope[name])
         with _RouteIdentity(found):  # This runs in the request's task.
             yield found
@@ -139,7 +140,7 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
 
 
 class _RequestBoundary:
-    """Keeps an identity set by `requires` from leaking into the connection's next request.
+    """Prevents an identity set by `requires` from leaking into the connection's next request.
 
     That request may inherit the context and start while its predecessor is still running background
     tasks. A dependency can't wrap `receive` and `send` as `AsgiAuthMiddleware` does, so it installs
@@ -167,8 +168,8 @@ class AsgiAuthMiddleware:
     """Bearer token authentication for Starlette, FastAPI and other ASGI applications.
 
     During a request, `current_identity()` returns the token's account, and calls to other services
-    carry the token. An invalid token gets a 401 response, and a token that lacks the required scope
-    gets a 403.
+    carry the token. A request is rejected with status 401 if its token is invalid, and with status
+    403 if the token lacks the required scope.
 
     Args:
         app: The ASGI application to wrap.
@@ -258,7 +259,10 @@ class WsgiAuthMiddleware:
 
 
 class _WsgiResponseBody:
-    """Iterates over a response body in the request's context, since it may run application code."""
+    """Iterates over a response body in the request's context.
+
+    The context is needed because producing the body may run application code.
+    """
 
     def __init__(self, parts: Iterable[bytes], context: Context, acting: acting_as) -> None:
         self._parts = parts

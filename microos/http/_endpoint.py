@@ -8,8 +8,8 @@
 | the result | `data` in the envelope of `_responses.py` |
 | a stream | server-sent events, or an array if it has the parameter `limit` |
 
-Operations run in the node's thread. A worker thread waits for each of them and encodes its result,
-so that this work blocks neither the node's event loop nor the server's.
+Operations run in the node's thread. A worker thread waits for each operation and encodes its
+result, so that neither the node's event loop nor the server's is blocked.
 """
 
 from __future__ import annotations
@@ -50,10 +50,12 @@ from microos.http._responses import (
 T = TypeVar("T")
 
 READ_TIMEOUT, WRITE_TIMEOUT = 2.0, 5.0
-"""The timeouts that operations run with, in seconds."""
+"""The timeouts for read and write operations, in seconds."""
 
 STREAM_BUFFER = 16
-"""The number of items buffered for a slow reader before the operation sees backpressure."""
+"""The number of items buffered for a slow reader before backpressure is applied to the
+operation.
+"""
 
 ETAG = r'"[0-9]{1,38}"'
 CONDITIONS = {"if-match", "if-none-match"}
@@ -84,14 +86,14 @@ class HttpBinding:
         return "if_version" in self.operation.parameters
 
     def version_reader(self) -> AdminOperation | None:
-        """Return the GET operation of this path, if its writes can be conditional on a version."""
+        """Return the GET operation for this path, if the path supports conditional writes."""
         siblings = {each.method: each for each in bindings() if each.path == self.path}
         is_versioned = "GET" in siblings and any(b.is_conditional for b in siblings.values())
         return siblings["GET"].operation if is_versioned else None
 
 
 def bindings() -> list[HttpBinding]:
-    """Return the operations that declare `http`, with literal paths ahead of their templates."""
+    """Return the bindings of all operations that declare `http`, with literal paths first."""
     exposed = [HttpBinding(each, *each.http.split()) for each in operations().values() if each.http]
     return sorted(exposed, key=lambda binding: binding.path)
 
@@ -112,7 +114,11 @@ class ApiRequest(NamedTuple):
 
 @dataclass
 class HttpCaller(AdminCaller):
-    """Enforces authorization in every policy mode, since the token is the only credential."""
+    """The caller of an admin operation over HTTP.
+
+    Authorization is enforced in every policy mode, because the token is the request's only
+    credential.
+    """
 
     sends_json: bool = True
     path: str = ""
@@ -130,7 +136,7 @@ class HttpCaller(AdminCaller):
         check_scope(self.token, scope)
         if not self.token:
             return None
-        # Calls need no audit log entry, because their trace already names the account.
+        # Service calls need no audit log entry, because their traces already record the account.
         changes = self.path if operation.is_mutation and operation.resource != "call" else ""
         return await self.node._auth.admit(self.token, operation.resource, scope, changes=changes)
 
@@ -175,18 +181,26 @@ class OperationEndpoint:
             except DECODE_ERRORS as error:
                 raise RejectedError(f"the request body must be a JSON object: {error}") from error
         if repeated := given.keys() & request.names:
-            raise RejectedError(f"{', '.join(sorted(repeated))} is already given in the path")
+            raise RejectedError(
+                f"{', '.join(sorted(repeated))} is already specified in the URL path"
+            )
         return given | {name: unquote(value) for name, value in request.names.items()}
 
     def _reject_unused(self, request: ApiRequest) -> None:
         """Reject input that a write would ignore, since it may be meant as a precondition."""
         method, headers = self._binding.method, request.headers
         if self._binding.has_body and request.query:
-            raise RejectedError(f"{method} takes no query; send its parameters in the body")
+            raise RejectedError(
+                f"{method} does not accept a query string; send the parameters in the body"
+            )
         if method == "DELETE" and headers.get("content-length", "0") != "0":
-            raise RejectedError("DELETE takes no body; send its parameters in the query")
+            raise RejectedError(
+                "DELETE does not accept a body; send the parameters in the query string"
+            )
         if method != "GET" and not self._version_reader and CONDITIONS & {*headers}:
-            raise RejectedError(f"{request.path} has no `ETag`; remove the conditional header")
+            raise RejectedError(
+                f"{request.path} does not support conditional requests; remove the header"
+            )
 
     def _respond(self, request: ApiRequest) -> RawResponse:
         operation, arguments = self._operation, self._arguments(request)
@@ -254,7 +268,7 @@ class OperationEndpoint:
             case "*", None:
                 assert self._version_reader is not None
                 writer = self._operation
-                # This read is part of the write, so the scope of the write authorizes it.
+                # This read is part of a conditional write, so authorize it with the write's scope.
                 reader = replace(
                     self._version_reader,
                     scope=writer.scope,
@@ -267,14 +281,14 @@ class OperationEndpoint:
                     raise ConflictError("there is no value to replace", reason="absent")
             case _:
                 raise RejectedError(
-                    "send * or the `ETag` of an earlier response as `If-Match`, or send "
-                    "`If-None-Match: *`"
+                    "invalid precondition: `If-Match` must be * or the `ETag` of an earlier "
+                    "response, and `If-None-Match` must be *; send only one of them"
                 )
         return {"if_version": _parse_query(version, self._operation.parameters["if_version"].type)}
 
 
 def _parse_query(text: str, kind: Any) -> Any:
-    """Convert a query parameter. An invalid one is returned unchanged, for `invoke` to report."""
+    """Convert a query parameter, returning invalid values unchanged for `invoke` to report."""
     with suppress(*DECODE_ERRORS):
         return msgspec.convert(text, kind, strict=False)
     with suppress(ValueError, *DECODE_ERRORS):
@@ -300,7 +314,10 @@ class StreamReader:
         self.cancel = caller.node._portal.send(self._produce(), lambda: None).cancel
 
     def read(self, timeout: float) -> bytes:
-        """Block until there are events and return them, a comment on timeout, or b"" at the end."""
+        """Block until events are available, and return them encoded as server-sent events.
+
+        This returns a keep-alive comment on timeout, and `b""` at the end of the stream.
+        """
         items = self._caller.wait_for(self._receive(timeout))
         if items is None:
             return b""
@@ -328,5 +345,6 @@ class StreamReader:
                 raise self._error from self._error.__cause__
             if not items:
                 return None
-        await self._caller.authorize(self._operation, self._arguments)  # It may have been revoked.
+        # The token may have been revoked since the last read.
+        await self._caller.authorize(self._operation, self._arguments)
         return items

@@ -11,7 +11,8 @@
 | value, content type | `data` or `data_base64`, `datacontenttype` |
 | metadata | all other attributes; for a received event, they override the ones above |
 
-JSON data is stored in the same way as values published from Python, so handlers see no difference.
+JSON data is stored in the same way as values published from Python, so handlers receive it in the
+same form.
 
 The CloudEvents SDK parses and validates events. It lacks the batch format and is too lenient for a
 server, so this module adds batches and a few stricter checks.
@@ -62,7 +63,7 @@ def parse(headers: Mapping[str, str], body: bytes) -> list[NewEvent]:
 
 class _StrictFormat(JSONFormat):
     def read_data(self, body: bytes, datacontenttype: str | None) -> bytes | None:
-        """Leave the body to `_value`, because the SDK would accept malformed JSON as a string."""
+        """Return the raw body for `_value` to parse. The SDK accepts malformed JSON as a string."""
         return body or None
 
 
@@ -75,10 +76,10 @@ def _parse(headers: Mapping[str, str], body: bytes) -> list[BaseCloudEvent]:
         found = _from_json("the body", body)
         events = found if kind == BATCH else [found]
         if not isinstance(events, list) or not all(isinstance(each, dict) for each in events):
-            raise ValueError(f"the body is not {kind}")
+            raise ValueError(f"the request body is not valid {kind}")
         return [_parse_structured(fields) for fields in events]
     if kind.startswith("application/cloudevents"):
-        raise ValueError(f"the body is {kind}, which is not supported; send {EVENT} or {BATCH}")
+        raise ValueError(f"unsupported content type {kind}; send {EVENT} or {BATCH}")
     others = {name: value for name, value in headers.items() if name != "ce-time"}
     time = unquote(headers["ce-time"]) if "ce-time" in headers else None
     return [from_binary(HTTPMessage(others, body), _FORMAT, partial(_validated, time=time))]
@@ -98,7 +99,7 @@ def _parse_structured(fields: dict[str, Any]) -> BaseCloudEvent:
 
 
 def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEvent:
-    """Return a received event, whose attributes are all strings.
+    """Validate a received event, and return it with all attributes converted to strings.
 
     Args:
         raw: Attributes that bypass the SDK's parser, which would drop the nanoseconds of `time` and
@@ -109,7 +110,8 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
         for name, value in (attributes | raw).items()
         if value is not None
     }
-    for name in REQUIRED_ATTRIBUTES:  # The SDK would generate an ID, defeating deduplication.
+    # The SDK would generate a missing ID, which would defeat deduplication.
+    for name in REQUIRED_ATTRIBUTES:
         if not present.get(name):
             raise ValueError(f"{name}: this required CloudEvents attribute is missing")
     if " " in present["source"]:
@@ -199,7 +201,8 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     if event.span:
         trace, id = bytes.fromhex(event.trace), int(event.span, 16)
         found["traceparent"] = format_traceparent(trace, id, is_sampled=False)
-    # CloudEvents attributes are more restricted than our metadata, such as a dead letter's.
+    # CloudEvents restricts attribute names and values more than our metadata does, so entries such
+    # as those of a dead letter have to be normalized.
     for name, text in event.metadata.items():
         name = _other.sub("", name.lower())
         if name not in ("", "data") and (text or name not in _NEVER_EMPTY):
@@ -212,7 +215,8 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     }
     if event.content_type or event.value is not None:
         found["datacontenttype"] = event.content_type or JSON
-    # The SDK's writer would emit NaN, and Python's `repr` for types such as `image/svg+json`.
+    # Serialize the data ourselves, because the SDK's writer would emit NaN, and would use Python's
+    # `repr` for content types such as `image/svg+json`.
     if isinstance(event.value, bytes):
         found["datacontenttype"] = event.content_type or "application/octet-stream"
         found["data_base64"] = event.value

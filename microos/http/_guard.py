@@ -1,7 +1,8 @@
 """Authenticates HTTP API requests with an account's access token or the node token.
 
 A request with an account's access token may come from anywhere, and needs the scope of the admin
-operation that it runs (`HttpCaller` in `_endpoint.py`). The node token is read-only and local.
+operation that it runs (`HttpCaller` in `_endpoint.py`). The node token is read-only and is only
+accepted from the local machine.
 
     attack                                            stopped by
     another machine connects                          the connection's addresses
@@ -12,10 +13,10 @@ operation that it runs (`HttpCaller` in `_endpoint.py`). The node token is read-
     a website sends a mutating request (CSRF)         `Origin`; browsers never attach an account's
                                                       token automatically
 
-No header can grant additional access. The token travels in `Authorization`, which servers don't
-log, and never in a URL's path or query. `Basic` authentication is also accepted, because browsers
-and curl derive it from the URL that `microos console --api` prints. Unlike a cookie, browsers then
-send it only to this port.
+No header can grant additional access. The token is sent in the `Authorization` header, which
+servers don't log, and never in a URL's path or query. `Basic` authentication is also accepted,
+because browsers and curl derive it from the URL that `microos console --api` prints. Browsers send
+those credentials only to the same port, whereas a cookie would be sent to every port on the host.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         get_node: A function that returns the `microos.blocking` node.
 
     Raises:
-        UnauthorizedError: If the request has neither token, or its source isn't allowed.
+        UnauthorizedError: If the request has no valid token, or its source isn't allowed.
     """
     kind, token = _credentials_of(scope)
     is_account = kind == "bearer" and b"." in token
@@ -62,7 +63,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
 
 
 def check_scope(account_token: str, scope: str) -> None:
-    """Raise `UnauthorizedError` if a request without an account needs more than a read scope."""
+    """Raise `UnauthorizedError` if the node token is used for anything but a read scope."""
     if not account_token and not scope.endswith(":read"):
         raise UnauthorizedError(
             "the node's token is read-only; send the token of an account with the scope "
@@ -72,7 +73,7 @@ def check_scope(account_token: str, scope: str) -> None:
 
 
 def _check_origin(scope: Mapping[str, Any]) -> str:
-    """Check a mutating request for CSRF, and return the problem or an empty string.
+    """Check a mutating request for CSRF, and return an error message or an empty string.
 
     Browsers identify the requesting site in `Origin`. They only let other sites send
     `X-Microos-Console` after a CORS preflight, which this server never approves.
@@ -90,7 +91,7 @@ def _check_origin(scope: Mapping[str, Any]) -> str:
 
 
 def _check_source(scope: Mapping[str, Any]) -> str:
-    """Check that a request comes directly from this machine, and return the problem, if any."""
+    """Check that a request comes directly from this machine, and return any error message."""
     headers: Sequence[tuple[bytes, bytes]] = scope["headers"]
     ends = (scope.get("client"), scope.get("server"))
     if not all(end and _is_loopback(end[0]) for end in ends):

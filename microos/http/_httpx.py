@@ -21,7 +21,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
     `http://billing/invoices`. Such requests carry the current trace context, and idempotent ones
     are retried on another instance. Requests to other hosts are sent unchanged.
 
-    Cancelling an async request cancels the inner transport's request, which isn't retried.
+    Cancelling an async request cancels the underlying request without retrying it.
 
     Args:
         node: The node, as returned by `open`.

@@ -13,7 +13,7 @@
 | `/.well-known/oauth-authorization-server` | server metadata, for discovery (RFC 8414) |
 | `/.well-known/openid-configuration` | the same document, for a server mounted below a path |
 
-Any node can continue a login that started on another. The logic lives in `node.auth`.
+Any node can continue a login that started on another node. The logic lives in `node.auth`.
 
     attack                                                  stopped by
     a crafted link redirects the code to another website    only registered redirect URIs are used
@@ -126,7 +126,7 @@ T = TypeVar("T")
 
 
 class OAuthRequest(msgspec.Struct, frozen=True):
-    """A request that is independent of the web framework."""
+    """A framework-independent HTTP request to an OAuth endpoint."""
 
     method: str
     url: str
@@ -157,8 +157,9 @@ class AuthorizationServer:
             "/oauth/revoke": ("POST", partial(self._respond, self._revoke)),
             "/oauth/jwks": ("GET", partial(self._respond, self._keys)),
             "/.well-known/oauth-authorization-server": metadata,
-            # For an issuer with a path, RFC 8414 puts the document at the root of the host, which
-            # a mounted application cannot serve. Its §5 lets clients fall back to this location.
+            # For an issuer with a path, RFC 8414 puts the document at the root of the host, which a
+            # mounted application cannot serve. Section 5 of the RFC lets clients fall back to this
+            # location.
             "/.well-known/openid-configuration": metadata,
         }
         """Maps each path to its allowed methods and its handler."""
@@ -173,7 +174,7 @@ class AuthorizationServer:
             return _failure(error)
 
     def _issuer(self, request: OAuthRequest) -> str:
-        """Return the server's URL: `auth.issuer` if it is set, otherwise the one the client used.
+        """Return the server's URL: `auth.issuer` if it is set, or else the URL the client used.
 
         Clients reject metadata whose issuer is not the URL they fetched it from (RFC 8414, §3.3).
         """
@@ -282,7 +283,8 @@ class AuthorizationServer:
     ) -> T:
         account = _account(self._get_node().auth, name)
         if account is not None and account.is_user != is_user:
-            secret = ""  # This always fails, and takes as long as any other wrong secret.
+            # An empty secret always fails, and takes as long as any other wrong secret.
+            secret = ""
         return check(name, secret, address=request.host)
 
     # Endpoints for browsers.
@@ -416,7 +418,7 @@ def _parameters(text: str) -> dict[str, str]:
         raise _oauth_error("invalid_request", "the request has too many parameters") from error
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise _oauth_error("invalid_request", "a parameter was sent twice")
+        raise _oauth_error("invalid_request", "parameters must not be repeated")
     return found
 
 
@@ -437,10 +439,10 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
         raise _oauth_error(
             "invalid_client", "the Authorization header cannot be decoded"
         ) from error
-    # Many clients don't form-encode their credentials, so leave plus signs alone.
+    # Many clients don't form-encode their credentials, so don't decode plus signs as spaces.
     name, secret = unquote(name), unquote(secret)
     if "client_secret" in form or form.get("client_id", name) != name:
-        raise _oauth_error("invalid_request", "the request has two client IDs or secrets; send one")
+        raise _oauth_error("invalid_request", "client credentials must be sent in only one way")
     return name, secret
 
 

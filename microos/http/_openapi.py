@@ -1,7 +1,7 @@
 """Generates the OpenAPI document of the HTTP API from the declarations of the admin operations.
 
-It also describes the services that are running: the body of `POST /calls` is one of their
-endpoints, with the types of its parameters.
+The document also describes the running services: the request body of `POST /calls` has one schema
+for each of their endpoints, including the endpoint's parameter types.
 
 Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 """
@@ -65,7 +65,7 @@ async def endpoint_schemas(node: Node) -> dict[str, Schema]:
 def document(
     bindings: Sequence[HttpBinding], endpoints: Mapping[str, Schema], cluster: str, url: str
 ) -> Schema:
-    """Return the document for an API whose base path is `url`."""
+    """Return the OpenAPI document for an API whose base path is `url`."""
     results = [each.operation.result for each in bindings]
     types = [RequestFailure, ResponseMeta, *results]
     (error, meta, *returned), schemas = msgspec.json.schema_components(types, ref_template=REF)
@@ -176,7 +176,7 @@ def _field_descriptions(struct: type) -> list[tuple[str, str]]:
 
 
 def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:
-    """Narrow the body and the result of `POST /calls` to the endpoints that are running."""
+    """Restrict the request and result schemas of `POST /calls` to the running endpoints."""
     calls, results = {}, []
     timeout = schemas["CallCollectArguments"]["properties"]["timeout_s"]
     for name, schema in endpoints.items():

@@ -3,11 +3,11 @@
     /                        the page, which browsers revalidate on every visit
     /console/DIGEST/FILE     its modules and styles, which browsers cache forever
 
-The digest covers all files, so a browser never mixes old and new ones after an upgrade. All URLs
+The digest covers all files, so a browser never mixes old and new files after an upgrade. All URLs
 are relative, because an application can mount the console under any path.
 
-The files contain no data and need no authentication. The page asks for a token and sends it with
-each API request.
+The static files contain no cluster data, so they are served without authentication. The page asks
+for a token and sends it with each API request.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ websites from framing the console. An import map has to be inline, so it is allo
 
 
 class Console:
-    """Serves the page and its files, which it reads on the first request."""
+    """Serves the console's page and static files, which are loaded on the first request."""
 
     @cached_property
     def _files(self) -> dict[str, bytes]:

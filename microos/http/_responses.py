@@ -29,10 +29,12 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
-"""Security headers for every API response, which keep other websites from embedding it."""
+"""Security headers for every API response, which prevent other websites from embedding it."""
 
 REQUEST_ERRORS = (errors.MicroosError, RuntimeError, ValueError)
-"""`RuntimeError` means that no node is open, and `ValueError` that an argument is invalid."""
+"""The exceptions that are converted to error responses. `RuntimeError` means that no node is open,
+and `ValueError` means that an argument is invalid.
+"""
 
 ErrorKind = Literal["unavailable", "uncertain", "rejected", "remote"]
 
@@ -63,7 +65,7 @@ STATUSES = {
 
 
 class RawResponse(Struct):
-    """A response that is independent of the web framework."""
+    """A framework-independent HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -73,7 +75,7 @@ class RawResponse(Struct):
 class MissingNode(Struct):
     node: str
     reason: str
-    """`suspect`, `dead` or `timeout`."""
+    """Why the node's response is missing: `suspect`, `dead` or `timeout`."""
 
 
 class ReplicaPosition(Struct):

@@ -19,14 +19,16 @@ STOP_TIMEOUT = 2
 """Seconds to wait for in-flight requests when the server stops."""
 
 REQUEST_TIMEOUT = 20.0
-"""Seconds that a client has to finish a request after connecting or starting to send it."""
+"""Seconds within which a client must finish sending a request, measured from when it connects or
+starts sending.
+"""
 
 DESCRIPTOR_DIVISOR = 4
 """HTTP connections may use at most a quarter of the process's file descriptors."""
 
 
 class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
-    """An HTTP connection with limits that keep clients from exhausting the node's file descriptors.
+    """An HTTP connection that prevents clients from exhausting the node's file descriptors.
 
     On its own, uvicorn accepts any number of connections and waits forever for a request.
     """
@@ -97,7 +99,7 @@ class HttpServer:
             http=HttpConnection,
             access_log=False,
             log_config=None,
-            proxy_headers=False,  # They would let a client spoof its address.
+            proxy_headers=False,  # Proxy headers would let a client spoof its address.
             timeout_graceful_shutdown=STOP_TIMEOUT,
         )
         self._server = app.state.server = uvicorn.Server(config)

@@ -6,8 +6,8 @@
 | `nodes` | in-process nodes on loopback | asyncio and threaded applications |
 | `processes` | `microos-node` processes on loopback | clients, and killing real processes |
 
-The pytest fixtures `microos_nodes` and `microos_processes` wrap the last two, and clean up when the
-test ends.
+The pytest fixtures `microos_nodes` and `microos_processes` wrap `nodes` and `processes`, and clean
+up when the test ends.
 """
 
 from typing import TYPE_CHECKING

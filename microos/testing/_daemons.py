@@ -31,13 +31,17 @@ from microos.errors import MicroosError
 EXECUTABLE = Path(sys.executable).with_name("microos-node")
 
 TIMEOUT = 30.0
-"""The default timeout in seconds, about ten times what conditions need on an idle machine."""
+"""The default timeout in seconds, roughly ten times as long as a typical condition takes to become
+true on an idle machine.
+"""
 
 POLL_INTERVAL = 0.02
 """The poll interval, in seconds."""
 
 FAST_BOOTSTRAP = {"MICROOS_RAFT__QUIET": "0.5"}
-"""The environment for all nodes, which shortens the seeds' wait for an existing cluster."""
+"""Environment variables for all nodes, which shorten the time that seeds spend looking for an
+existing cluster.
+"""
 
 TAIL = 40
 """The number of log lines to show for each node when a test fails."""
@@ -91,7 +95,7 @@ def free_port() -> int:
 class Process:
     """A `microos-node` process that a test can query, kill and restart.
 
-    Don't instantiate this class; get it from `Processes`.
+    Don't instantiate this class; obtain instances from `Processes`.
 
     Example:
         >>> with microos.testing.processes(1) as cluster:
@@ -217,7 +221,7 @@ class Process:
     # Admin operations.
 
     def _client(self, timeout: float = 5.0) -> ControlClient:
-        """Return a control connection, which is a context manager."""
+        """Return a control client for this node, to be used as a context manager."""
         return ControlClient(self.address, cluster=self._cluster, timeout=timeout)
 
     def ask(self, operation: str, /, *, timeout: float = 5.0, **arguments: Any) -> Any:
@@ -302,7 +306,7 @@ class Processes:
     """A cluster of `microos-node` processes.
 
     Use it as a context manager. On exit it kills the processes and, if the block raised an
-    exception, prints the end of their logs. `processes` is a shortcut that also starts them.
+    exception, prints the last lines of their logs. `processes` is a shortcut that also starts them.
 
     Args:
         folder: An existing directory for the data directories and log files.
@@ -358,8 +362,9 @@ class Processes:
         Args:
             count: The number of nodes, at most 26.
             more: Extra command-line options for every node.
-            seeds: How many of the first nodes are seeds. The others can only become voters after
-                the cluster has been stable for 10 seconds. Defaults to 5.
+            seeds: The number of nodes, starting with the first, that act as seeds. The other nodes
+                can only become voters after the cluster has been stable for 10 seconds. Defaults to
+                5.
             services: If true, each node announces a service named `from-<name>`. Defaults to false.
         """
         ports = [free_port() for _ in range(count)]
@@ -392,7 +397,7 @@ class Processes:
         Args:
             count: The number of nodes, at most 26.
             more: Extra command-line options for every node.
-            seeds: How many of the first nodes are seeds. Defaults to 5.
+            seeds: The number of nodes, starting with the first, that act as seeds. Defaults to 5.
             services: If true, each node announces a service named `from-<name>`. Defaults to false.
 
         Raises:

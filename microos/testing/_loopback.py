@@ -17,8 +17,8 @@ class nodes:
     """A context manager that runs a cluster inside this process, with one thread per node.
 
     `with` returns a list of `microos.blocking` nodes, and `async with` a list of `microos.aio`
-    nodes, once all are ready and see each other. The nodes are named `n0`, `n1` and so on. They
-    support durable buckets even though they have no data directory.
+    nodes, once all of them are ready and have discovered each other. The nodes are named `n0`, `n1`
+    and so on. They support durable buckets even though they have no data directory.
 
     Args:
         size: The number of nodes.
@@ -45,7 +45,7 @@ class nodes:
         self._blocks: list[Any] = []
 
     def _next_block(self, front_end: Any, nodes: Sequence[Any]) -> Any:
-        """Return the context manager for the next node, which joins the first one."""
+        """Return the context manager for the next node, which uses the first node as its seed."""
         seeds = [nodes[0].address] if nodes else []
         block = front_end.open(*self._services, seeds=seeds, settings=self._settings[len(nodes)])
         self._blocks.append(block)

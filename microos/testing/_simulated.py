@@ -73,7 +73,7 @@ def cluster(
 
         signature = inspect.signature(test)
         others = list(signature.parameters.values())[1:]
-        # Hide the first parameter, or pytest would look for a fixture with its name.
+        # Hide the first parameter, or pytest would look for a fixture with the same name.
         run.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
         return run
 

@@ -256,7 +256,7 @@ def test_url_sources_limit_redirects_size_and_time(
     assert UrlReader(f"{server.url}/hop/3").read() == {"a": encode(1)}
     with pytest.raises(HTTPError, match="redirect"):
         UrlReader(f"{server.url}/hop/4").read()
-    with pytest.raises(ValueError, match="at most"):
+    with pytest.raises(ValueError, match="exceeds the limit"):
         UrlReader(f"{server.url}/large").read()
     monkeypatch.setattr(sources, "TIMEOUT", 0.1)
     with pytest.raises(TimeoutError):

@@ -1,9 +1,9 @@
 """Virtual time: the clock that drives trio, and each simulated machine's drifting clock.
 
 `SimulationClock` advances the simulation. Trio only calls `deadline_to_sleep_time` when no task is
-runnable, so that is where the clock runs all events of the earliest instant. Those events
-reschedule tasks, and trio continues. This avoids a task per packet, which was measured at 32 µs per
-packet instead of 7.5 µs.
+runnable, so that is where the clock runs all events that are scheduled for the earliest instant.
+Those events reschedule tasks, and trio continues. This costs 7.5 µs per packet, compared with a
+measured 32 µs for spawning one task per packet.
 
 A machine's clock is a linear function of simulated time, in integer nanoseconds:
 
@@ -40,7 +40,7 @@ class SimulationClock(trio.abc.Clock):
         self.scope = trio.CancelScope()
         """The main task's cancel scope, which is cancelled when the run fails."""
         self.describe_blocked: Callable[[], str] = str
-        """Returns the names of the blocked tasks, for deadlock reports."""
+        """A function that returns the names of the blocked tasks, for deadlock reports."""
         self.main_ended = False
         """Whether the main task has exited. Simulated time stands still while trio shuts down."""
         self.idle_count = 0
@@ -175,7 +175,7 @@ class NodeClock:
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:
             return do_nothing
-        alarm = SimulationTimer(fn)  # It can be cancelled even while the gate holds it back.
+        alarm = SimulationTimer(fn)  # This stays cancellable even while the gate is delaying it.
         timer = self._sim.at(self._machine_clock.when(at), lambda: self._gate(alarm.fire))
 
         def undo() -> None:

@@ -43,8 +43,9 @@ class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
 
     Args:
-        encrypted: Whether streams use TLS. OpenSSL's randomness changes their bytes in every run,
-            but not their sizes, so the trace only records sizes and the run stays reproducible.
+        encrypted: Whether streams use TLS. The ciphertext differs in every run because OpenSSL
+            isn't seeded, but its size doesn't. The trace therefore records only segment sizes,
+            which keeps the run reproducible.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class ObservableNetwork(SimulatedNetwork):
 
 
 class ClusterMachine(NodeMachine):
-    """One of a `Cluster`'s machines."""
+    """A simulated machine that belongs to a `Cluster`."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         machine_clock = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
@@ -121,8 +122,8 @@ class Cluster:
     Tests normally receive one from the `cluster` decorator. Machines are numbered from 0, and
     indexing the cluster returns a machine's `Node`. All durations are in virtual time.
 
-    Cancelling a method that waits has no side effects, but cancelling `stop` or `leave` can leave
-    the node partly shut down.
+    Cancelling a method that only waits has no side effects, but cancelling `stop` or `leave` can
+    leave the node partly shut down.
 
     Example:
         >>> @microos.testing.cluster(3, seed=7)
@@ -156,11 +157,13 @@ class Cluster:
             seed: The random seed that determines the run. Defaults to 0.
             settings: The settings for every node, apart from its name and addresses. Defaults to
                 `Settings.local()`.
-            seeds: How many of the first machines are seed nodes. Defaults to 3.
+            seeds: The number of machines, starting with the first, that act as seeds. Defaults to
+                3.
             fault_profile: The network's latency, loss and corruption. By default, latency is about
                 a millisecond and nothing is lost.
             sync_ns: The mean fsync latency in nanoseconds. Defaults to one millisecond.
-            first: How many machines start immediately; use `start` for the rest. Defaults to all.
+            first: The number of machines that start immediately; use `start` for the rest. Defaults
+                to all.
             services: A function that returns the services for a machine number. It is called at
                 each start. By default, nodes host no services.
             middleware: The call middleware for every node. Empty by default.
@@ -185,7 +188,7 @@ class Cluster:
         self._rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
         self._seeds = tuple(f"{m.ip}:{PORT}" for m in self._machines[:seeds])
         self._departed: dict[str, None] = {}
-        """The IDs of the nodes that left cleanly and haven't returned."""
+        """The IDs of the nodes that left cleanly and haven't rejoined."""
         self._error: Exception | None = None
         self._first = nodes if first is None else first
         self._nursery: trio.Nursery | None = None
@@ -303,7 +306,8 @@ class Cluster:
         running = [m for m in self._machines if m.running]
         return all(
             m.node is not None
-            and m.node._kernel.readiness.is_ready  # Cheap, and false for most of the wait.
+            # Check this first, because it is cheap and usually false.
+            and m.node._kernel.readiness.is_ready
             and (s := m.node.statistics())
             and s.members_alive == len(running)
             and s.leader
@@ -424,9 +428,10 @@ class Cluster:
         Args:
             a: The first machine's number.
             b: The second machine's number.
-            how: `drop` (the default) silently discards all packets, `outbound` only those from `a`
-                to `b`, and `inbound` only those from `b` to `a`. `reset` also resets the connection
-                and refuses new ones, like a firewall with a reject rule.
+            how: `drop` (the default) silently discards all packets, `outbound` discards only
+                packets from `a` to `b`, and `inbound` discards only packets from `b` to `a`.
+                `reset` also resets the connection and refuses new ones, like a firewall with a
+                reject rule.
         """
         self._rules.break_link(self._hub, f"n{a}", f"n{b}", how)
 
@@ -455,7 +460,7 @@ class Cluster:
         stalled: bool | None = None,
         sync: float | None = None,
     ) -> None:
-        """Inject or clear disk faults. Options that are None, the default, stay unchanged.
+        """Inject or clear disk faults. Options left as None (the default) are unchanged.
 
         Args:
             number: The machine number.

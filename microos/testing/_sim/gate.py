@@ -1,8 +1,8 @@
 """The gate through which every external wake-up of a simulated process passes.
 
 A paused process receives its wake-ups in order when it resumes, a slow process receives them late,
-and a dead process never does. Timers are the exception: they still fire in a dead process, so that
-shielded cleanup code with a deadline can finish.
+and a dead process never receives them. Timers are the exception: they still fire in a dead process,
+so that shielded cleanup code with a deadline can finish.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ class Gate:
         self.dead = False
         self.paused = False
         self.undisturbed_ns = sim.now
-        """The simulated time since which no fault has held back or delayed a wake-up."""
+        """The simulated time at which a fault last affected the delivery of wake-ups."""
         self._delay = 0
         self._sim = sim
         self._waiting: deque[tuple[Callable[[], object], bool]] = deque()
 
     def __call__(self, fn: Callable[[], object]) -> None:
-        """Call `fn` now, after a delay, on resume or never, depending on the process's state."""
+        """Call `fn` immediately, later or never, depending on the state of the process."""
         if not self.dead:
             self._deliver(fn, False)
 

@@ -42,7 +42,9 @@ class SimulatedMachine:
         self.fsync_failed = False
         """Whether an fsync has failed, which means that the current process will exit."""
         self.is_faulty = False
-        """Whether its processes send some malformed messages (`tests/sim/faulty_member.py`)."""
+        """Whether this machine's processes occasionally send malformed messages
+        (`tests/sim/faulty_member.py`).
+        """
         self.chance = sim.random(f"{self.name}/disk")
 
     @property
@@ -80,7 +82,7 @@ class NodeMachine(SimulatedMachine):
         self.ip = f"10.0.0.{number + 1}"
         self.process: SimulatedProcess | None = None
         self.node: Node | None = None
-        """None until the current process has opened its node."""
+        """The current process's node, or None if it hasn't been opened yet."""
 
     def begin(self, hub: MemoryNetwork) -> SimulatedProcess:
         """Create and return this machine's next process."""

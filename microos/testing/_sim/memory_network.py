@@ -15,8 +15,8 @@ To an application, streams behave like TCP:
 - Connecting is refused if nothing is listening, and hangs while the route is cut.
 
 While a process is paused, delivered data waits in its host's kernel, because the gate only delays
-waking its tasks. A crash takes down the whole host. Its kernel resets the open streams, unless the
-crash is silent.
+waking its tasks. A crash takes down the whole host, and the host's kernel resets the open streams,
+unless the crash is silent.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ from microos._base.backoff import Backoff
 from microos._base.types import Address
 
 Gate = Callable[[Callable[[], object]], None]
-"""Calls a function now, later or never. This models a paused or dead process."""
+"""A callable that runs a function immediately, later or never, to model a running, paused or dead
+process.
+"""
 
 WINDOW = 64 * limits.KIB
 """The maximum number of bytes sent but not yet read, in each direction."""
@@ -67,7 +69,7 @@ class NetworkModel(Protocol):
         """Return the delay of a stream segment, or None if it cannot be delivered now."""
 
     def chunk(self, sender: str, receiver: str, size: int) -> int:
-        """Return how many of `size` available bytes a read gets, from 1 to `size`."""
+        """Return how many of the `size` available bytes a read returns, from 1 to `size`."""
 
     def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
         """Observe delivered data."""
@@ -105,7 +107,7 @@ class MemoryNetwork:
         return host
 
     def reject(self, a: str, b: str) -> None:
-        """Reset the connections between two hosts, and reject new ones while in `rejected`."""
+        """Reset all connections between two hosts, and add them to `rejected` to block new ones."""
         for here, there in ((a, b), (b, a)):
             self.rejected.add((here, there))
             for stream in list(self._hosts[here].streams if here in self._hosts else ()):

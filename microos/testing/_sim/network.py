@@ -1,7 +1,7 @@
 """The simulated network: latency, loss, duplication, bit errors, cut and clogged links.
 
-The fate of the n-th packet of a link depends only on (seed, link, n) and on the cuts and clogs at
-that time. All delays are integer nanoseconds.
+What happens to the n-th packet on a link depends only on (seed, link, n) and on whether the link is
+cut or clogged at that time. All delays are integer nanoseconds.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class FaultProfile(msgspec.Struct):
     bias: bool = True
     """Whether each link scales its latency by a constant factor between 1 and 2."""
     in_order: bool = False
-    """Whether each link delivers packets in the order sent, as a connection does with frames."""
+    """Whether each link delivers packets in order, like TCP."""
 
 
 class _Link:
@@ -78,7 +78,9 @@ class SimulatedNetwork:
         self.sim = sim
         self.fault_profile = fault_profile
         self.horizon = 0
-        """The simulated time at which faults stop. All earlier packets arrive by then."""
+        """The simulated time at which faults stop. Packets sent earlier arrive no later than
+        this.
+        """
         self._distances: dict[tuple[str, str], int] = {}
         """The extra latency of each link, in nanoseconds."""
         self._cuts: dict[tuple[str, str], int] = {}
@@ -91,7 +93,7 @@ class SimulatedNetwork:
         pairs = permutations(regions, 2)
         self._distances = {(a, b): distance for a, b in pairs if regions[a] != regions[b]}
 
-    # Faults. Cuts are counted, because several faults may cut the same link.
+    # Faults. Cuts are reference-counted, because several faults may cut the same link.
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop everything sent from `sender` to `receiver`."""

@@ -47,7 +47,7 @@ class SimulatedProcess:
         self._entropy = self.random("entropy")
 
     def random(self, consumer: str) -> Random:
-        """Return the random generator for one consumer, creating it on first use."""
+        """Return the random generator for the named component, creating it on first use."""
         stream = self._streams.get(consumer)
         if stream is None:
             stream = self.sim.random(f"{self.name}/{self.boot}/{consumer}")
@@ -58,7 +58,7 @@ class SimulatedProcess:
         return self._entropy.randbytes(size)
 
     async def run(self, main: Callable[[SimulatedProcess], Awaitable[None]]) -> None:
-        """Run the process. Unless it has crashed, an exception fails the simulation run."""
+        """Run the process. An exception fails the simulation, unless the process has crashed."""
         try:
             with self._scope:
                 await main(self)

@@ -44,7 +44,7 @@ class SimulationFailure(msgspec.Struct, frozen=True):
     """The first violation found in a simulation run."""
 
     kind: str
-    """One of `KINDS`."""
+    """The kind of failure, which is one of the keys of `KINDS`."""
     invariant: str
     detail: str
     at_ns: int
@@ -83,7 +83,8 @@ class Simulation:
 
     Args:
         seed: The random seed that determines the run.
-        events_per_second: The run fails as a `storm` if a virtual second has more events than this.
+        events_per_second: The run fails as a `storm` if more events than this occur within one
+            second of virtual time.
     """
 
     def __init__(self, seed: int, *, events_per_second: int = 1_000_000) -> None:
@@ -104,7 +105,10 @@ class Simulation:
     # Time.
 
     def at(self, time: int, fn: Callable[[], object], rank: int = ORDINARY) -> SimulationTimer:
-        """Schedule `fn` at `time`, or now if that has passed. Ties run by rank, then FIFO."""
+        """Schedule `fn` to run at `time`, or immediately if that time has passed.
+
+        Events that are due at the same time run in order of rank, and then in FIFO order.
+        """
         timer = SimulationTimer(fn)
         heapq.heappush(self._heap, (max(time, self.now), rank, next(self._sequence), timer))
         return timer
@@ -127,7 +131,7 @@ class Simulation:
         self.now = to
 
     def run_instant(self) -> None:
-        """Run all events of the earliest instant, including any that they schedule for it."""
+        """Run all events due at the earliest instant, including any added for that instant."""
         at = self.next()
         if at is None:
             return
@@ -182,7 +186,7 @@ class Simulation:
         return self._hash.hexdigest()
 
     def sometimes(self, what: str) -> None:
-        """Count an event that should occur in at least some runs."""
+        """Count an occurrence of an event that is expected in at least some simulation runs."""
         self.counts[what] = self.counts.get(what, 0) + 1
 
     # Failures.
