@@ -7,7 +7,7 @@
 The writer walks a value guided by the `Shape` of its declared type, so that only declared fields
 are serialized. Anything that plain data can't express is written as a tag (`tags.py`). pydantic
 validates the types that involve pydantic, and msgspec validates the rest. Every value is
-round-tripped before it leaves the process, so one that wouldn't survive fails at the sender.
+round-tripped before it leaves the process, so lossy encodings are detected at the sender.
 
 Invariants:
 

@@ -20,7 +20,7 @@ from microos.errors import MicroosError
 T = TypeVar("T")
 
 SchemaMode = Literal["validation", "serialization"]
-"""Whether a JSON schema describes the data that is accepted or the data that is rendered."""
+"""Whether a JSON schema describes accepted input (validation) or rendered output."""
 
 _PACK: dict[Format, Callable[[Any], bytes]] = {
     "msgpack": encode_in_order,
@@ -32,8 +32,8 @@ _PACK_PROBLEMS: dict[type, str] = {
     OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
 }
 _LOSSY_ROUND_TRIP = (
-    "it would be read back differently; make validators idempotent, serializers lossless and the "
-    "members of unions distinguishable, and do not exclude fields that hold data"
+    "the value would be read back differently; make validators idempotent, serializers lossless "
+    "and union members distinguishable, and do not exclude fields that contain data"
 )
 
 
@@ -58,7 +58,8 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
     else:
         build = _cached_codec
     try:
-        # Unions compare equal in any order, but the order of their members matters to pydantic.
+        # Include the repr in the cache key, because unions compare equal regardless of member order
+        # but pydantic is sensitive to that order.
         return build(hint, None if type(hint) is type else repr(hint))
     except (TypeError, NameError) as error:
         problem = " ".join(str(error).split())
@@ -78,7 +79,7 @@ def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
 
 
 class Codec(Generic[T]):
-    """An immutable, thread-safe codec for one declared type. Get one from `codec_of`."""
+    """An immutable, thread-safe codec for one declared type. Use `codec_of` to create one."""
 
     def __init__(self, hint: Any) -> None:
         self.hint = hint
@@ -96,7 +97,7 @@ class Codec(Generic[T]):
         """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
         if self._pydantic is None:
             if not self.is_primitive and hint is not Any:
-                _msgspec_schemas([hint], "validation")  # Only this checks nested custom types.
+                _msgspec_schemas([hint], "validation")  # Raises for unsupported nested types.
             self._msgpack = msgspec.msgpack.Decoder(hint, dec_hook=_decode_custom).decode
             self._json = msgspec.json.Decoder(hint, dec_hook=_decode_custom).decode
 
@@ -118,14 +119,14 @@ class Codec(Generic[T]):
             raise self._wrong_type(where, value, error) from error
 
     def encode_argument(self, value: Any, where: str, format: Format = "msgpack") -> bytes:
-        """Encode an argument, leaving its validation to the callee.
+        """Encode a call argument, leaving its validation to the callee.
 
-        The exception is a dict or an ORM object that stands in for a record. It is validated here,
-        because only validation strips its undeclared fields.
+        A dict or an ORM object passed in place of a record is validated here nonetheless, because
+        only validation strips its undeclared fields.
 
         Raises:
             TypeError: If the value can't be encoded, or doesn't survive a round trip.
-            InvalidValueError: If such a stand-in is invalid.
+            InvalidValueError: If a dict or an ORM object passed in place of a record is invalid.
         """
         try:
             data = self._write(value, format, allows_substitutes=False)
@@ -133,7 +134,7 @@ class Codec(Generic[T]):
                 try:
                     decoded = self.decode(data, format)
                 except (InvalidValueError, MicroosError):
-                    return data  # The callee rejects it, as it would for any other caller.
+                    return data  # Let the callee report the validation error.
                 self._is_normalized(value, decoded)
             return data
         except SubstituteError:
@@ -160,11 +161,11 @@ class Codec(Generic[T]):
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
     def _round_trip(self, value: Any, format: Format) -> _RoundTrip:
-        """Round-trip a value, first reducing it to the declared type if necessary."""
+        """Encode and decode a value, first converting it to the declared type if necessary."""
         try:
             data = self._write(value, format, allows_substitutes=False)
         except InvalidValueError:
-            # pydantic comes first, because its validators may expect the ORM object itself.
+            # Try pydantic first, because its validators may expect the original ORM object.
             reduced = self._pydantic and self._pydantic.from_attributes(value)
             if reduced is None:
                 reduced = self.decode(self._write(value, format, allows_substitutes=True), format)
@@ -179,7 +180,7 @@ class Codec(Generic[T]):
         return _RoundTrip(data, decoded)
 
     def _is_normalized(self, value: Any, decoded: Any) -> bool:
-        """Return whether validation left a value unchanged, or raise if it corrupted it."""
+        """Return whether a value survived validation unchanged. Raise if it was corrupted."""
         found = list(differences(value, decoded, self.shape)) if self._may_change else []
         for path, is_corrupted in found:
             if is_corrupted:
@@ -188,7 +189,8 @@ class Codec(Generic[T]):
 
     def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
         if self.is_primitive and format == "msgpack":
-            # Only the writer converts subclasses such as numpy.float64, and escapes tag-like keys.
+            # Try msgspec directly, falling back to the writer for subclasses such as numpy.float64
+            # and for keys that could be mistaken for tags.
             with suppress(*ENCODE_ERRORS):
                 data = encode_in_order(value)
                 if not (self._may_have_tags and MARKER in data):
@@ -197,7 +199,9 @@ class Codec(Generic[T]):
         try:
             plain = writer.write(value, self.shape)
         except RecursionError:
-            raise InvalidValueError("it contains itself or is nested too deeply") from None
+            raise InvalidValueError(
+                "the value contains a circular reference or is nested too deeply"
+            ) from None
         try:
             return _PACK[format](plain)
         except ENCODE_ERRORS as error:
@@ -206,7 +210,7 @@ class Codec(Generic[T]):
     def _wrong_type(self, where: str, value: Any, error: InvalidValueError) -> TypeError:
         expected, found = type_name(self.hint), type(value).__name__
         if value is None:
-            found = "None (if it comes from a function given to `update`, that must return a value)"
+            found = "None (a function passed to `update` must return the new value)"
         if self.hint is Any:
             problem = f"cannot encode the value: {error}"
         elif found == expected:
@@ -222,12 +226,12 @@ class Codec(Generic[T]):
 
         Args:
             data: A bytes-like object.
-            is_foreign: Whether the data came from something other than a codec. Tags are then
-                ignored, so that an HTTP client can't pass a field off as unset.
+            is_foreign: Whether the data came from an external source rather than from a codec. Tags
+                are then ignored, so that an HTTP client can't falsely mark a field as unset.
 
         Raises:
             InvalidValueError: If the data is malformed or not of the declared type.
-            MicroosError: If a validator raised one.
+            MicroosError: If a validator raised a microos error, which is propagated unchanged.
         """
         is_json = format == "json"
         try:
@@ -291,14 +295,14 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     outer = list(shape.walk(into_models=False))
     requires = {library for each in outer if not each.is_pydantic for library in each.requires}
     if not shape.is_table and any(each.is_table for each in outer):
-        requires.add("msgspec")  # Its hook can call `model_validate` for each row.
+        requires.add("msgspec")  # Its decode hook can call `model_validate` for each row.
     if "pydantic" not in requires and (
         "msgspec" in requires or not any(each.is_pydantic for each in outer)
     ):
         return None
     if "msgspec" in requires:
         raise TypeError(
-            "it mixes pydantic annotations with something that only msgspec can read (a Struct, "
+            "it mixes pydantic annotations with a feature that only msgspec supports (a Struct, "
             "an attrs class, msgspec.Meta, an init=False field or a SQLModel table)"
         )
     try:
@@ -352,10 +356,10 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     """Validate tagged data, and restore each model's `model_fields_set`.
 
     Every field is transmitted, because a default may be random or differ between versions. Even so,
-    an unset field must bypass validation where possible: defaults are often invalid, as in `name:
-    str = None`, and validators inspect `model_fields_set`. The first pass therefore omits the
-    fields that held their defaults, and later passes add back any that came out with the wrong
-    value.
+    an unset field must bypass validation where possible: defaults are often invalid (as in `name:
+    str = None`), and validators may inspect `model_fields_set`. The first pass therefore omits the
+    fields that still had their default values, and later passes add back any field whose default
+    turns out to differ from the transmitted value.
     """
     writer, marked = ValueWriter(format, _write_model), collect_unset_maps(plain, [])
     omit = {
@@ -379,7 +383,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
             for key, field in shape_of_value(model).fields.items():
                 if (id(fields), key) in omit:
                     default = writer.write(getattr(model, field.name), field.shape)
-                    if default == fields[key] or repr(default) == repr(fields[key]):  # NaN.
+                    if default == fields[key] or repr(default) == repr(fields[key]):  # For NaN.
                         restored.add((id(fields), key))
         if restored == omit:
             break
@@ -393,7 +397,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
 
 
 def _models(plain: Any, value: Any, writer: ValueWriter) -> Iterator[tuple[dict[str, Any], Any]]:
-    """Yield each map that lists unset fields, paired with the model that it was decoded to."""
+    """Yield each encoded map that lists unset fields, paired with its decoded model."""
     shape = shape_of_value(value)
     if shape.is_root_model:
         yield from _models(plain, value.root, writer)
@@ -458,7 +462,7 @@ def _msgspec_schemas(
 
 
 def _hoist_definitions(part: Any, definitions: dict[str, Any]) -> None:
-    """Move the definitions that pydantic nests within its schemas to the shared ones."""
+    """Move the `$defs` that pydantic nests in its schemas into the shared `definitions`."""
     if isinstance(part, dict):
         definitions.update(part.pop("$defs", {}))
     if isinstance(part, dict | list):

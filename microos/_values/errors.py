@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 SUPPORTED = "use built-in types, dataclasses, TypedDicts, msgspec Structs or pydantic models"
-"""The remedy for a value or a type that cannot be encoded."""
+"""The hint appended to error messages about a value or a type that cannot be encoded."""
 
 _QUOTES_INPUT = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
 
@@ -29,7 +29,7 @@ class InvalidValueError(ValueError):
 
 
 class SubstituteError(InvalidValueError):
-    """A dict or an ORM object stands in for a record, so it may have undeclared fields."""
+    """A dict or an ORM object was passed in place of a record, and may have undeclared fields."""
 
 
 def redact_input(message: str, plain: Any) -> str:
@@ -61,12 +61,12 @@ def redact_pydantic_input(text: str) -> str:
 
 
 def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
-    """Convert a msgspec error or a validator's exception to one that doesn't quote the value."""
+    """Convert a msgspec error or a validator's exception to an error with the value redacted."""
     if isinstance(error, AssertionError) and str(error):
         return InvalidValueError(redact_input(str(error), plain))
     if not isinstance(error, msgspec.DecodeError):
         return InvalidValueError(f"validation raised {type(error).__name__}")
-    if isinstance(error.__cause__, InvalidValueError):  # From a model inside a msgspec type.
+    if isinstance(error.__cause__, InvalidValueError):  # Raised by a nested pydantic model.
         problem, inner_path = error.__cause__.problem, error.__cause__.path[1:]
         text = problem + str(error).removeprefix(str(error.__cause__))
     else:
@@ -75,6 +75,6 @@ def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
     found = re.fullmatch(r"(.*) - at (`key` in )?`(\$[^`]*)`", text, re.DOTALL)
     problem, is_key, path = found.groups() if found else (text, None, "$")
     problem = _QUOTES_INPUT.sub(r"\1", problem)
-    if error.__cause__ is not None and not inner_path:  # `__post_init__` wrote the message.
+    if error.__cause__ is not None and not inner_path:  # A custom message from `__post_init__`.
         problem = redact_input(problem, plain)
     return InvalidValueError(f"{problem} as a key" if is_key else problem, path + inner_path)

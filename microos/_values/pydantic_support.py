@@ -20,21 +20,21 @@ ERRORS_SHOWN = 5
 _FIXED_MESSAGES = set(get_args(pydantic_core.core_schema.ErrorType)) - {
     *("value_error", "assertion_error", "union_tag_invalid", "get_attribute_error"),
 }
-"""The error types whose messages can't contain the input."""
+"""The pydantic error types whose messages never include the input value."""
 
 _WIRE_FORM_ERRORS = {
     *("is_instance_of", "dataclass_exact_type", "decimal_type", "uuid_type"),
     *("date_type", "datetime_type", "time_type", "time_delta_type"),
     *("tuple_type", "set_type", "frozen_set_type"),
 }
-"""The errors that strict mode raises for the wire form of a valid value."""
+"""The errors that strict mode raises for valid values merely because they were serialized."""
 
 _HOOKS = (
     *("custom_init", "post_init", "serialization", "serialization_exclude", "validation_alias"),
     *("strip_whitespace", "to_lower", "to_upper"),
     *("str_strip_whitespace", "str_to_lower", "str_to_upper"),
 )
-"""The keys of a core schema that may make a value differ from its decoded copy."""
+"""The pydantic core schema keys which indicate that a round trip may change a value."""
 
 
 class PydanticValidator:
@@ -48,7 +48,7 @@ class PydanticValidator:
         try:
             self._adapter = pydantic.TypeAdapter[Any](hint)
             self._adapter.rebuild(raise_errors=True)
-            _check_serializable(shape, "a part of it", root=shape)
+            _check_serializable(shape, "a nested type", root=shape)
             for model in shape.walk():
                 if model.is_pydantic:
                     _check_fields(model)
@@ -79,9 +79,9 @@ class PydanticValidator:
         raise InvalidValueError(f"{found[0].problem} (also: {others})", found[0].path)
 
     def _validate_strict(self, plain: Any) -> Any:
-        """Enforce strict mode, except where it demands instances that no wire format can carry."""
+        """Validate in strict mode, but accept the serialized form of types such as `UUID`."""
         attempts = [partial(self._validate, deepcopy(plain))]
-        with suppress(pydantic_core.PydanticSerializationError):  # JSON lacks arbitrary bytes.
+        with suppress(pydantic_core.PydanticSerializationError):  # JSON cannot hold raw bytes.
             attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
         for attempt in attempts:
             try:
@@ -101,7 +101,8 @@ class PydanticValidator:
         problem, path = error["msg"], "$"
         if error["type"] not in _FIXED_MESSAGES:
             problem = redact_input(problem, error["input"])
-        # The location also contains dict keys, which are data, and the labels of union members.
+        # Besides field names, pydantic's error location contains dict keys, which are user data and
+        # must be redacted, and the labels of union members.
         for index, step in enumerate(error["loc"], 1):
             is_field = step in self._names or (
                 index == len(error["loc"]) and error["type"] in ("missing", "extra_forbidden")
@@ -152,7 +153,7 @@ def _may_change(schema: dict[str, Any]) -> bool:
 
 
 def _check_fields(model: Shape) -> None:
-    """Raise TypeError if a model has a field that could never be read back."""
+    """Raise TypeError if a model has a field that could never be deserialized."""
     serialized = model.serialized
     for field in model.fields.values():
         where = f"{model.cls.__name__}.{field.name}"
@@ -164,7 +165,7 @@ def _check_fields(model: Shape) -> None:
 
 
 def _check_serializable(shape: Shape, where: str, root: Shape | None = None) -> None:
-    """Raise TypeError if a type contains objects that can't leave their process."""
+    """Raise TypeError if a type contains objects that can't be serialized."""
     for inner in shape.walk(into_models=False):
         if inner.is_table and inner is not root:
             raise TypeError(f"{where} is a SQLModel table, which pydantic does not validate")
@@ -202,9 +203,9 @@ def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[A
 
 
 def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> Any:
-    # Python mode comes first because JSON mode masks secrets and replaces NaN.
+    # Try Python mode first, because JSON mode masks secrets and replaces NaN.
     for mode in ("python", "json"):
         # Discard serialization errors, because their messages quote the value.
         with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
             return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
-    raise InvalidValueError("pydantic cannot serialize it; give its type a serializer")
+    raise InvalidValueError("pydantic cannot serialize the value; define a serializer for its type")

@@ -1,7 +1,7 @@
-"""Shapes: type hints reduced to the structure that guides the writer.
+"""Shapes: simplified type hints that describe just the structure needed for serialization.
 
-A shape describes a value's fields and items. It leaves constraints to the validator, and never
-rejects a type. Recursive types produce cyclic shapes.
+A shape describes a value's fields and items. It leaves constraints to the validator, and can be
+built for any type hint. Recursive types produce cyclic shapes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PRIMITIVES = (NoneType, bool, int, float, str, bytes)
 SCALARS = (*PRIMITIVES, bytearray, memoryview, Enum, date, datetime, time, timedelta, Decimal, UUID)
 
 WHOLE_MODEL = "*"
-"""A pseudo field name that stands for a `model_serializer`."""
+"""A placeholder field name indicating that a `model_serializer` serializes the whole model."""
 
 _NEUTRAL_ANNOTATIONS = ("SerializeAsAny", "Discriminator", "Tag", "_AllowAnyJson")
 """pydantic annotations that don't affect serialization. The last one comes from `JsonValue`."""
@@ -53,7 +53,7 @@ class RecordField(NamedTuple):
     """The key under which the validator expects this field."""
     shape: Shape
     info: Any = None
-    """pydantic's `FieldInfo`, if pydantic owns the record."""
+    """pydantic's `FieldInfo`, if the record is a pydantic model or dataclass."""
 
 
 class Shape:
@@ -72,7 +72,7 @@ class Shape:
     def __init__(self, kind: ShapeKind, cls: Any = object, parts: Iterable[Shape] = ()) -> None:
         self.kind = kind
         self.cls = cls
-        """The class of its values."""
+        """The runtime class of the values that have this shape."""
         self.parts = list(parts)
         self.fields: dict[str, RecordField] = {}
         """The fields of a record, by key."""
@@ -84,13 +84,13 @@ class Shape:
         self.is_model = False
         self.is_root_model = False
         self.is_table = False
-        """Whether this is a SQLModel table class, which only `model_validate` validates."""
+        """Whether this is a SQLModel table class, which validates only in `model_validate`."""
         self.serialized: frozenset[str] = frozenset()
-        """The fields of a model that have a `field_serializer`, or else `WHOLE_MODEL`."""
+        """The model's fields that have a `field_serializer`, or `WHOLE_MODEL` for all of them."""
         self.instance_of = cls
-        """The class for instance checks, without type arguments: `Page(...)` is a `Page[Item]`."""
+        """The class for `isinstance` checks, without type arguments: `Page` for `Page[Item]`."""
         self.requires: set[str] = set()
-        """The libraries needed to validate it, out of `pydantic` and `msgspec`."""
+        """The libraries (`pydantic` or `msgspec`) required to validate this type."""
 
     @property
     def is_nullable(self) -> bool:
@@ -100,7 +100,7 @@ class Shape:
         )
 
     def walk(self, *, into_models: bool = True) -> Iterator[Shape]:
-        """Yield this shape and every shape within it, once each."""
+        """Yield this shape and every nested shape, without duplicates."""
         seen, pending = {self}, [self]
         for shape in pending:
             yield shape
@@ -122,8 +122,8 @@ def shape_of(hint: Any) -> Shape:
 def hints_of(function: Any) -> dict[str, Any]:
     """Return the type hints of a function, with implicit recursive aliases made explicit.
 
-    `get_type_hints` leaves a forward reference wherever `Tree = int | list["Tree"]` recurs, and no
-    validator can resolve that without the function's globals.
+    For an alias such as `Tree = int | list["Tree"]`, `get_type_hints` leaves the inner `"Tree"` as
+    a forward reference, which no validator can resolve without the function's globals.
     """
     hints = get_type_hints(function, include_extras=True)
     names = {name for hint in hints.values() for name in _forward_references(hint)}
@@ -131,7 +131,7 @@ def hints_of(function: Any) -> dict[str, Any]:
     if not names or not names <= module.keys():
         return hints
     try:
-        from typing_extensions import TypeAliasType  # Like recursive aliases, it needs pydantic.
+        from typing_extensions import TypeAliasType  # Installed along with pydantic.
     except ImportError:
         return hints
     aliases = {name: TypeAliasType(name, module[name]) for name in names}
@@ -186,7 +186,7 @@ def _changes_serialization(annotation: Any) -> bool:
 class _ShapeBuilder:
     def __init__(self) -> None:
         self._named: list[tuple[Any, Shape]] = []
-        """Records and aliases, which may refer to themselves. Hints need not be hashable."""
+        """The records and aliases seen so far. This is a list because hints may be unhashable."""
         self._open_aliases: list[Any] = []
 
     def shape(self, hint: Any) -> Shape:
@@ -299,7 +299,7 @@ class _ShapeBuilder:
         try:
             hints = get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
         except (NameError, TypeError):
-            hints = {}  # The validator reports this if the class is a declared type.
+            hints = {}  # The validator reports unresolvable hints in declared types.
         variables = _type_variables(cls, arguments)
         for name, key in keys.items():
             inner = self.shape(_substitute(hints.get(name, Any), variables))
@@ -322,7 +322,7 @@ class _ShapeBuilder:
         self._named.append((hint, shape))
         shape.is_model = hasattr(cls, "model_validate")
         if shape.is_model:
-            cls.model_rebuild(raise_errors=False)  # It may refer to a class defined after it.
+            cls.model_rebuild(raise_errors=False)  # Resolve any forward references.
             shape.is_table = bool(cls.model_config.get("table"))
             shape.is_root_model = cls.__pydantic_root_model__
             shape.instance_of = cls.__pydantic_generic_metadata__["origin"] or cls
@@ -344,7 +344,7 @@ class _ShapeBuilder:
 
 
 def _field_names(cls: Any) -> dict[str, str] | None:
-    """Return the keys of a record's fields by attribute name, or None for other classes."""
+    """Map a record class's attribute names to their serialized keys, or return None."""
     if issubclass(cls, msgspec.Struct):
         return dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     names: Iterable[str]

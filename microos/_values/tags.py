@@ -1,12 +1,12 @@
-"""Tags encode what plain data can't express.
+"""Tags, which preserve type information that plain MessagePack or JSON data can't express.
 
     {"$microos.decimal": "9.95"}                       a type that the declaration leaves ambiguous
     {"$microos.float": "nan"}                          a value that JSON can't represent
     {"$microos.dict": [[1, "a"]]}                      keys that the format doesn't support
     {"city": null, "$microos.unset": {"city": true}}   a model's unset fields
 
-Most values need no tags, so other languages can read them as ordinary MessagePack or JSON. The
-approach follows MongoDB's Extended JSON.
+Most values need no tags, so programs in other languages can read them as ordinary MessagePack or
+JSON. The approach follows MongoDB's Extended JSON.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import msgspec
 
 PREFIX = "$microos."
 MARKER = PREFIX.encode()
-"""If encoded data doesn't contain these bytes, it has no tags."""
+"""The bytes that every tag contains, used to check quickly whether encoded data has any tags."""
 
 UNSET = PREFIX + "unset"
-"""Maps each unset field of a model to whether it still holds its default."""
+"""The tag that maps each unset field of a model to whether it still has its default value."""
 
 _PARSERS: dict[str, Callable[[Any], Any]] = {
     PREFIX + "bytes": b64decode,
@@ -46,7 +46,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
 _NESTED = (dict, list)
 
 FieldIds = Collection[tuple[int, str]]
-"""Fields within tagged data, each identified by the `id` of its dict and its key."""
+"""References to fields in tagged data, as pairs of the containing dict's `id` and the key."""
 
 
 def tag(name: str, content: Any) -> dict[str, Any]:

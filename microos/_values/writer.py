@@ -30,8 +30,8 @@ from microos._values.shapes import (
 from microos._values.tags import PREFIX, UNSET, tag
 
 Format = Literal["msgpack", "document", "json"]
-"""The target format. A config `document` only allows string keys, and JSON also lacks bytes, NaN
-and infinity.
+"""The target format. A config `document` allows only string keys, and JSON additionally can't
+represent bytes, NaN or infinity.
 """
 
 _MISSING: Any = object()
@@ -151,7 +151,7 @@ class ValueWriter:
             items = [write(item, part) for item in value]
         if is_ambiguous and not isinstance(value, list):
             for kind in (tuple, set, frozenset):
-                # Records are read back as dicts, which cannot be members of a set.
+                # Records are decoded as dicts, which are unhashable and can't be set members.
                 if isinstance(value, kind) and (kind is tuple or all(map(_stays_hashable, value))):
                     return tag(kind.__name__, items)
         return items
@@ -171,7 +171,7 @@ class ValueWriter:
             return tag("dict", [list(pair) for pair in zip(keys, items, strict=True)])
         plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):
-            raise InvalidValueError("two keys of a dict have the same encoding; remove one")
+            raise InvalidValueError("two dict keys serialize to the same value; remove one")
         return _escape_keys(plain)
 
     def _record(self, value: Any, shape: Shape) -> Any:
@@ -199,7 +199,7 @@ class ValueWriter:
         return list(plain.values()) if config.array_like else plain
 
     def _substitute(self, value: Any, fields: Iterable[RecordField]) -> Any:
-        """Write a dict or an ORM object in place of a record."""
+        """Convert a dict or an ORM object that was passed in place of a record."""
         if not self._allows_substitutes:
             raise SubstituteError(f"got {type(value).__name__} in place of a record")
         if isinstance(value, Mapping):
@@ -216,7 +216,8 @@ class ValueWriter:
                 item = getattr(value, field.name, _MISSING)
             if item is not _MISSING:
                 plain[field.key] = self.write(item, field.shape)
-        # An unrelated object must not pass for a record whose fields all have defaults.
+        # If no field matched, don't let an unrelated object be decoded as a record with all
+        # defaults.
         return plain or self._untyped(value)
 
     def _model(self, value: Any, shape: Shape) -> Any:
@@ -261,7 +262,7 @@ class ValueWriter:
         if hasattr(value, "get_secret_value"):
             return self.write(value.get_secret_value(), ANY)
         if isinstance(value, PRIMITIVES) and not isinstance(value, shape.cls):
-            return self.write(value, ANY)  # Input for the validator, such as a str for an HttpUrl.
+            return self.write(value, ANY)  # Raw input, such as a str for an HttpUrl.
         try:
             from microos._values import pydantic_support as _pydantic
         except ImportError:
@@ -305,7 +306,7 @@ def _stays_hashable(value: Any) -> bool:
 
 
 def _holds_default(model: Any, field: RecordField) -> bool:
-    """Return whether the reader can leave an unset field to its default."""
+    """Return whether the decoder can restore an unset field from the field's default."""
     value = getattr(model, field.name)
     if value is not None and get_origin(field.info.annotation) is Literal:
         return False  # It may be the discriminator of a union.
@@ -336,7 +337,7 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     best = min(fitting, key=distance)
     if best.kind not in ("list", "dict"):
         return best
-    # In `list[A] | list[B]`, only the items tell the members apart.
+    # In `list[A] | list[B]`, the union members can only be distinguished by their items.
     alike = [member.parts for member in fitting if member.kind == best.kind]
     return Shape(best.kind, best.cls, map(union_of, zip(*alike, strict=True)))
 
@@ -346,8 +347,9 @@ def differences(
 ) -> Iterator[tuple[str, bool]]:
     """Yield the paths at which a value differs from its round-tripped copy.
 
-    Each path comes with a flag for whether it lies within an object that had already been
-    validated. If so, the value was corrupted; if not, a validator merely normalized its input.
+    Each path is paired with a flag that is true if the difference lies within an already validated
+    object, which means that the round trip corrupted the value. Otherwise, a validator merely
+    normalized its input.
     """
     if shape.kind == "union":
         shape = member_for(before, shape) or ANY

@@ -66,7 +66,7 @@ TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
 
 VERSION_LIMIT = 1 << 127
-"""No version reaches this, even if a faulty node advances the clock (`ring/version_clock.py`)."""
+"""An upper bound on versions, even if a faulty node advances the clock (`version_clock.py`)."""
 
 
 class Item(msgspec.Struct, Generic[T], frozen=True):
@@ -232,8 +232,8 @@ class Bucket(Handle, Generic[T]):
     ) -> dict[K, T]:
         """Return a dictionary of the values of `keys`, omitting any that don't exist.
 
-        The keys are read concurrently, in batched requests to each replica owner. Every value is as
-        fresh as one returned by `get`, but together they don't form an atomic snapshot.
+        The keys are read concurrently, in batched requests to each replica owner. Each value has
+        the same consistency as with `get`, but the result is not an atomic snapshot of all keys.
 
         Args:
             keys: A collection of string or bytes keys.
@@ -288,8 +288,9 @@ class Bucket(Handle, Generic[T]):
 
         Every key that exists throughout the scan is yielded exactly once, even if nodes join, leave
         or fail. Keys that are written or deleted during the scan may or may not appear. The
-        iterator raises the same errors as `get`, and you can keep iterating after one. A scan
-        with a string prefix can't get past a key that isn't valid UTF-8, so use bytes for those.
+        iterator raises the same errors as `get`, and you can keep iterating afterward. If the
+        bucket contains keys that aren't valid UTF-8, pass a bytes prefix, because a scan with a
+        string prefix fails when it reaches one.
 
         Args:
             prefix: Yield only the keys that start with this prefix. Defaults to all keys. Keys are
@@ -307,7 +308,8 @@ class Bucket(Handle, Generic[T]):
             nonlocal page
             if not page.names:
                 page = await self._scan_page(start, last, wait)
-            # An external server returns all names at once, and their values may not fit in memory.
+            # An external server lists all keys in one page, so read the values in batches to bound
+            # memory use.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
             by_key = dict(zip(keys, names, strict=True))
@@ -483,7 +485,7 @@ class Bucket(Handle, Generic[T]):
                 written[key] = result
         if not failed:
             return written
-        # Prefer reporting a full store, because retrying won't help in that case.
+        # Report an out-of-space error in preference to others, because retrying can't fix it.
         first, error = min(failed.items(), key=lambda each: not isinstance(each[1], LimitError))
         is_certain = not any(isinstance(each, UncertainError) for each in failed.values())
         if is_certain and isinstance(error, LimitError):
@@ -523,8 +525,8 @@ class Bucket(Handle, Generic[T]):
             NoQuorumError: If too few replicas are available. Nothing was deleted.
             UncertainError: If too few replicas acknowledged the delete, which may still take
                 effect.
-            OverloadedError: If the delete timed out while queued, or there is no memory for its
-                tombstone.
+            OverloadedError: If the delete timed out while queued, or the key's owners are out
+                of memory and can't store its tombstone.
         """
         condition = _condition(False, if_version)
         return await self._put(key, None, 0, condition, None, consistency, timeout)
@@ -555,8 +557,8 @@ class Bucket(Handle, Generic[T]):
             timeout: Seconds to wait, across all attempts. Defaults to the `kv.timeout` setting.
 
         Raises:
-            UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
-                was changed.
+            UnavailableError: If the update timed out under contention, or the key's replicas are
+                unavailable. Nothing was changed.
             UncertainError: If the write wasn't acknowledged in time. It may still take effect.
             LimitError: If the new value is too large, or the store is full.
             RejectedError: If the stored value doesn't match the bucket's type.
@@ -585,7 +587,7 @@ class Bucket(Handle, Generic[T]):
         def apply_change(entry: bytes | None) -> bytes:
             ttl_ms = 0
             if entry is None or is_tombstone(entry):
-                value = deepcopy(initial)  # `change` may have mutated it in an earlier attempt.
+                value = deepcopy(initial)  # `change` may mutate it, and may be retried.
             else:
                 value, ttl_ms = self._decode_value(key, value_of(entry)), expiry_of(entry)
             value = change(value)
@@ -620,8 +622,8 @@ class Bucket(Handle, Generic[T]):
             timeout: Seconds to wait, across all attempts. Defaults to the `kv.timeout` setting.
 
         Raises:
-            UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
-                was changed.
+            UnavailableError: If the update timed out under contention, or the key's replicas are
+                unavailable. Nothing was changed.
             UncertainError: If the outcome is unknown. The increment is applied at most once.
             LimitError: If the store is full.
             RejectedError: If the stored value doesn't match the bucket's type.
@@ -645,8 +647,8 @@ class Bucket(Handle, Generic[T]):
             timeout: Seconds to wait, across all attempts. Defaults to the `kv.timeout` setting.
 
         Raises:
-            UnavailableError: If the key is too contended or its replicas are unavailable. Nothing
-                was changed.
+            UnavailableError: If the update timed out under contention, or the key's replicas are
+                unavailable. Nothing was changed.
             UncertainError: If the write wasn't acknowledged in time. It may still take effect.
         """
         require_seconds("ttl", ttl)
@@ -745,10 +747,10 @@ class Bucket(Handle, Generic[T]):
         raise NotImplementedError
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
-        """Wait until a key may have changed, and return the newest known header for it.
+        """Wait until a key may have changed, and return the newest known entry header for it.
 
         Args:
-            known: The header of the entry that was read last.
+            known: The header of the entry that the caller read most recently.
         """
         raise NotImplementedError
 

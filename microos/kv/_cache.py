@@ -1,17 +1,18 @@
-"""The storage side of `microos.cached`, with cluster-wide protection against cache stampedes.
+"""The storage layer of `microos.cached`, with cluster-wide protection against cache stampedes.
 
     (nothing) ── find ──▶ claim ── store ──▶ value
         ▲                   │                  │
         └───────────────────┴──────────────────┘ expiry, invalidation, release of the claim
 
-Only the caller that holds a key's claim loads the missing value, and the others watch the key until
-the claim disappears. Every transition is a conditional write. A loader can store its value only
-while its own claim is still in place, so a load that started before an invalidation never fills the
-cache. Claims have a TTL, so a loader that dies delays the others but can't block them.
+A *claim* is a lease on a missing key. Only the caller that holds the claim loads the value, while
+other callers watch the key until the claim is replaced or removed. Every transition is a
+conditional write. A loader can store its value only while its own claim is still in place, so a
+load that started before an invalidation never fills the cache. Claims have a TTL, so a loader that
+crashes delays the other callers but can't block them indefinitely.
 
-A failed load replaces its claim with a marker. The callers that were waiting share that marker as
-their claim and load concurrently, because otherwise each would have to wait for all the failures
-ahead of it. A new caller replaces the marker with a claim of its own.
+A failed load replaces its claim with a failure marker. The callers that were already waiting treat
+that marker as a shared claim and load concurrently, because otherwise each would have to wait for
+every earlier caller to fail in turn. A new caller replaces the marker with a claim of its own.
 
 | content | meaning |
 |---|---|
@@ -41,7 +42,7 @@ _logger = logging.getLogger("microos.kv")
 VALUE, CLAIM, FAILED = b"=", b"!", b"?"
 
 RELEASE_RETRY_DELAY = 0.1
-"""Seconds before a failed release of a claim is retried."""
+"""Seconds to wait before retrying a failed attempt to release a claim."""
 
 CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
@@ -74,7 +75,8 @@ class ResultCache(msgspec.Struct, eq=False):
 
     async def invalidate(self, key: bytes) -> None:
         """Remove a key's value, or the claim of a load in progress."""
-        # One conflict may mean that the claim became a value. After two, both have been replaced.
+        # Try twice, because the first conflict may be a loader replacing its claim with a stale
+        # value. After a second conflict, both the claim and that value have been replaced.
         for _ in range(2):
             item = await self.values.read(key)
             if item is None:
@@ -109,9 +111,9 @@ class ResultCache(msgspec.Struct, eq=False):
 
 
 class CacheLookup:
-    """One caller's use of one cache key. Always call `close` afterward, however the call ends.
+    """The state of a single cached call's lookup. Always call `close`, even if the call fails.
 
-    It can be created in any thread, but its methods run in the node's thread.
+    A lookup can be created in any thread, but its methods must run in the node's thread.
     """
 
     def __init__(self, cache: ResultCache, key: bytes) -> None:
@@ -127,19 +129,19 @@ class CacheLookup:
         self.has_failed = False
         """Whether the load raised an exception, or its result couldn't be stored."""
         self.is_settled = False
-        """Whether no claim is held or pending, which makes `close` unnecessary."""
+        """Whether the lookup neither holds nor is acquiring a claim, so `close` can be skipped."""
 
     async def find(self) -> bytes | None:
         """Return the cached value, or None if the caller must load it.
 
-        If another caller is loading the value, wait for it. Call this again if the value can't be
-        decoded, and it will be treated as a miss. If the store fails or the wait times out, this
-        returns None without holding a claim.
+        If another caller is already loading the value, wait for its result. If the returned value
+        can't be decoded, call `find` again to treat it as a cache miss. If the key-value store
+        fails or the wait times out, return None without acquiring a claim.
         """
         self.is_settled = False
         with suppress(MicroosError):
             while True:
-                # A quorum read, because a single replica may have missed an invalidation.
+                # Use a quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
                 if item is not None and item.value.startswith(CLAIM):
                     if not await self._wait_for_loader(item):
@@ -179,7 +181,7 @@ class CacheLookup:
             self._cache.kernel.tasks.spawn(partial(self._release, claim))
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
-        """Wait for a claim to disappear. Return False if this caller has waited long enough."""
+        """Wait for another caller's claim to end. Return False if the wait times out."""
         if self._deadline is None:
             self._deadline = self._clock.now() + self._cache.timeout
         with self._clock.timeout_at(self._deadline):
@@ -207,11 +209,11 @@ class CacheLookup:
         return await cache.claims.put(self._key, token, if_version=replaced, ttl=cache.timeout)
 
     async def _release(self, claim: Version | None, token: bytes = b"", replaced: int = 0) -> None:
-        """Release a claim, retrying on store errors until it would expire anyway.
+        """Release a claim, retrying on store errors until the claim would have expired anyway.
 
         Args:
-            claim: The claim's version, or None if it isn't known whether `token` was written over
-                the version `replaced`.
+            claim: The claim's version, or None if the write that tried to replace version
+                `replaced` with `token` had an unknown outcome.
         """
         end = self._clock.now() + self._cache.timeout
         while self._clock.now() < end:
@@ -230,10 +232,12 @@ class CacheLookup:
                 await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)
 
     async def _find_claim(self, token: bytes, replaced: Version) -> Version:
-        """Return a claim's version, writing it again to ensure that no earlier write is pending.
+        """Return the version of a claim whose write had an unknown outcome.
+
+        The write is repeated so that the earlier attempt can't take effect later.
 
         Raises:
-            ConflictError: If the key holds something else.
+            ConflictError: If the key contains anything other than this claim.
         """
         try:
             return await self._put_claim(token, replaced)

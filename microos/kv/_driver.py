@@ -9,7 +9,7 @@ Requests that operations send to the same node in one event loop iteration trave
 sent immediately. Incoming requests are bounded and never block, so the task that reads the link
 serves them inline. Only conditional writes and change polls have deferred responses.
 
-Each class of request has its own endpoint, and therefore its own concurrency budget (`ENDPOINTS`).
+Each class of request has its own endpoint, and therefore its own concurrency limit (`ENDPOINTS`).
 
 The simulator's `cores` layer runs this driver on its event heap (`tests/sim/store_driver.py`).
 """
@@ -82,7 +82,7 @@ from microos.settings import KvSettings
 ENDPOINT = "microos.kv"
 
 ENDPOINTS: dict[type, str] = {
-    # A relayed write waits on replica requests, so sharing a budget with them could deadlock.
+    # A relayed write waits for replica requests, so sharing their concurrency limit could deadlock.
     CoordinateRequest: "microos.kv.relay",
     ForwardToCoordinator: "microos.kv.forward",
     **dict.fromkeys((WatchKeysRequest, PollKeysRequest), "microos.kv.watch"),
@@ -100,13 +100,13 @@ ENDPOINTS: dict[type, str] = {
 """The endpoints for request types that don't use `ENDPOINT`."""
 
 REPORT_INTERVAL_MIN = 0.25
-"""Minimum seconds between two reports to the leader."""
+"""Minimum seconds between in-sync reports to the Raft leader."""
 
 REPORT_REPEAT_INTERVAL = 1.0
-"""Seconds after which a report on joint slots is repeated, in case the leader has changed."""
+"""Seconds after which an in-sync report is resent, in case the Raft leader has changed."""
 
 PROGRESS_INTERVAL = 1.0
-"""Minimum seconds between two announcements of this node's progress in filling its replicas."""
+"""Minimum seconds between announcements of this node's progress in filling its replicas."""
 
 
 class StoreDriver:
@@ -124,7 +124,7 @@ class StoreDriver:
         self._core: StoreCore | None = None
         self._has_stopped = False
         self._waiting: dict[int, trio.lowlevel.Task | None] = {}
-        """The task waiting for each operation, or None if that task hasn't parked yet."""
+        """The task waiting for each operation, or None if that task hasn't been suspended yet."""
         self._results: dict[int, object] = {}
         """The results of completed operations whose tasks haven't resumed yet."""
         self._later: dict[int, DeferredResponder] = {}
@@ -138,7 +138,7 @@ class StoreDriver:
         """The latest ring epoch in which this node has advertised that it is fully in sync."""
         self._has_draining_owner = False
         self._progress = (0, False)
-        """The fill progress as last announced."""
+        """The last announced progress: entries copied, and whether memory is exhausted."""
         self._progress_due = -inf
         self._moved = trio.Event()
         self._operations_started = trio.Event()
@@ -150,7 +150,7 @@ class StoreDriver:
         )
         self._capacity = WeightedSemaphore("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
         self._backlog: dict[NodeId, int] = {}
-        """Bytes of outstanding requests to each node."""
+        """The total size in bytes of the in-flight requests to each node."""
         self._watches = KeyWatches(self._clock, lambda: self.core, self._post)
         for endpoint in dict.fromkeys((ENDPOINT, *ENDPOINTS.values())):
             kernel.calls.serve_inline(endpoint, self._request)
@@ -183,7 +183,7 @@ class StoreDriver:
             self._watches.close()
 
     def _reset(self) -> None:
-        """Discard the ring of a cluster that has been replaced, and fail its running operations."""
+        """Reset the store after the cluster has been replaced, failing all running operations."""
         if self._core is None:
             return
         for number in list(self._waiting):
@@ -234,7 +234,7 @@ class StoreDriver:
         return handover_backlog(self._kernel, self.core)
 
     def _announce_progress(self, core: StoreCore) -> None:
-        """Announce fill progress, so that draining owners see it before any slot completes."""
+        """Announce fill progress, so that draining nodes see it even before a slot is complete."""
         progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
         if progress != self._progress and self._clock.now() >= self._progress_due:
             self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
@@ -307,7 +307,7 @@ class StoreDriver:
 
     def _running_core(self) -> StoreCore:
         if self._has_stopped:
-            # The core would still store the value, acknowledging a write that nobody can read.
+            # A stopped core would still store and acknowledge a write that could never be read.
             raise NoQuorumError(
                 "the node has stopped; use the store inside `async with microos.open(...)`",
                 reason="stopped",
@@ -433,13 +433,14 @@ class StoreDriver:
         try:
             while core.has_effects:
                 effects = core.take()
-                # Do this first, and outside the `try`, because nothing else would wake these tasks.
+                # Deliver results first and outside the `try`, so an error can't leave tasks
+                # hanging.
                 for number, result in effects.done:
                     self._finish(number, result)
                 try:
                     self._perform(core, effects)
                 except Exception as error:
-                    # A peer whose response was lost will time out.
+                    # If this loses a response, the peer's request will time out.
                     self._kernel.telemetry.internal_error("kv", error)
         finally:
             self._pumping = False
@@ -536,7 +537,7 @@ class StoreDriver:
         deadline: float,
         done: Callable[[Outcome], None],
     ) -> None:
-        """Send a request. `done` is called even if sending raises, so nothing is left waiting."""
+        """Send a request. `done` is always called, even if sending raises an exception."""
         backlog, size = self._backlog, 0
 
         def ended(outcome: Outcome) -> None:
@@ -548,7 +549,7 @@ class StoreDriver:
 
         endpoint = ENDPOINTS.get(type(request), ENDPOINT)
         if endpoint == ENDPOINT and backlog.get(node_id, 0) >= limits.KV_BACKLOG_BYTES:
-            done(OverloadedError("the replica is too far behind"))
+            done(OverloadedError("too many requests to the replica owner are in flight"))
             return
         try:
             body = encode(request)
@@ -571,7 +572,7 @@ class StoreDriver:
             self._pump(core)
 
     def _report(self, core: StoreCore, now: float) -> None:
-        """Report in-sync replicas to the leader, and schedule a repeat if there were any."""
+        """Report in-sync replicas to the Raft leader, and schedule the report to be resent."""
         revision, ready = core.report()
         self._reported = (revision, len(ready))
         self._reported_at = now
@@ -583,7 +584,7 @@ class StoreDriver:
 
     @property
     def core(self) -> StoreCore:
-        """The store core, which a node that owns no keys starts on first use.
+        """The store core. A node that owns no keys starts it lazily, on first use.
 
         Raises:
             NoQuorumError: If the node hasn't started yet.
@@ -598,10 +599,10 @@ class StoreDriver:
 
     @property
     def under_replicated(self) -> int:
-        """The number of slots that may lack a replica, or all of them until this node has joined.
+        """The number of slots that may lack a replica.
 
-        Without this node, the ring could be fully in sync and still hold only one replica of each
-        key.
+        All slots count until this node has joined the ring, because a smaller ring could be fully
+        in sync and still hold only one replica of each key.
         """
         core = self.core
         if self._participates and all(member.owner != core.me for member in core.ring.members):
@@ -617,7 +618,7 @@ def _size_of(request: RingRequest) -> int:
 
 
 def _batch_responses(outcome: Outcome, count: int) -> tuple[ReplicaResponse, ...]:
-    """Return the responses to the leading requests of a batch, or none if the call failed."""
+    """Return a batch's responses, which may be truncated, or an empty tuple if the call failed."""
     if isinstance(outcome, MicroosError):
         return ()
     try:

@@ -6,9 +6,9 @@
     watch   ◀─ one long poll per node, which reports the hashes of the changed keys
     leader  ─▶ `DurableTick` when a key is due to expire, or when its quota differs
 
-The version condition alone makes an update atomic. Turns exist only to avoid contention, under
-which the nodes closest to the leader would starve the others, so it is always safe to lose or
-overrun one.
+The version check alone makes an update atomic. Updates of a key queue for a *turn* at the leader
+only to reduce contention, which would otherwise let the nodes closest to the leader starve the
+others. It is therefore safe for an update to proceed without a turn or after its turn has expired.
 """
 
 from collections import deque
@@ -48,24 +48,24 @@ from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
 
 TICK_INTERVAL_MAX = 5.0
-"""Maximum seconds between two commands while any key has a TTL. A new leader resumes from the log
-time of the last entry, so this bounds how much an election can extend a TTL.
+"""Maximum seconds between commands while any key has a TTL. A new leader resumes from the timestamp
+of the last Raft log entry, so this bounds how much an election can extend a TTL.
 """
 
 TICK_INTERVAL_MIN = 0.02
-"""Minimum seconds between two ticks."""
+"""Minimum seconds between `DurableTick` commands."""
 
 TURN_WAIT = 1.0
-"""Seconds after which an update stops waiting for its turn and risks a conflict."""
+"""Seconds after which an update stops queueing behind others and proceeds, risking a conflict."""
 
 POLL_WAIT = 5.0
 """Seconds after which a poll returns even if nothing has changed."""
 
 POLL_DELAY = 0.005
-"""Seconds between two polls, which lets further changes accumulate."""
+"""Seconds to wait between polls, so that changes are reported in batches."""
 
 RETRY_DELAY = 0.1
-"""Seconds before retrying a failed tick or poll, and between checks of the voters."""
+"""Seconds before retrying a failed tick or poll, or rechecking the voters' data directories."""
 
 _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -103,14 +103,14 @@ class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
     quota: int = 0
     """The quota in bytes, from the leader's `kv.durable_quota` setting."""
     buckets: tuple[str, ...] = ()
-    """The names of the durable buckets that have keys."""
+    """The names of the durable buckets that contain at least one key."""
     requires_data_dir: bool = True
     """Whether the responding member has the `kv.require_data_dir` setting enabled."""
 
 
 class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
     entries: Sequence[Entry | None] = ()
-    """For `DurableGet`, the entries for as many leading names as fit in one response."""
+    """For `DurableGet`, the requested entries in order, truncated to fit in one response."""
     names: Sequence[Name] = ()
     usage: DurableUsage = DurableUsage()
 
@@ -131,7 +131,7 @@ _decode_changes: Decoder[DurableKeyChanges] = Decoder(DurableKeyChanges)
 
 
 class DurableStore:
-    """A node's access to durable buckets, both for its own use and on behalf of other nodes."""
+    """Provides a node with access to durable buckets, and serves other nodes' requests."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -140,7 +140,7 @@ class DurableStore:
         self.machine = DurableMachine()
         self.declared = DurableNames()
         self._applied_at = self._clock.now()
-        """When the machine's clock last advanced."""
+        """The local time at which the state machine's clock last advanced."""
         self._applied = trio.Event()
         self._recent: deque[tuple[int, int]] = deque()
         """The revision and name hash of each change since `_recent_after`."""
@@ -179,7 +179,7 @@ class DurableStore:
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
 
     def _keys_at_risk(self) -> HandoverBacklog | None:
-        """Return the keys that will be lost because the last nodes have no data directory."""
+        """Report the keys that will be lost because the last nodes have no data directory."""
         kernel, count = self._kernel, len(self.machine)
         if (
             not (count and kernel.log.is_local)
@@ -200,7 +200,7 @@ class DurableStore:
         return entries
 
     async def scan(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
-        """Return the next `limits.KV_BULK_KEYS` names, or all that remain."""
+        """Return the next page of up to `limits.KV_BULK_KEYS` key names."""
         return (await self._reads.query(DurableScan(prefix, after), deadline)).names
 
     async def usage(self, deadline: float) -> DurableUsage:
@@ -212,7 +212,7 @@ class DurableStore:
 
     async def end_update(self, name: bytes) -> None:
         """End an update that wrote nothing, so that the next one can start."""
-        with suppress(MicroosError):  # The turn also times out by itself.
+        with suppress(MicroosError):  # If this fails, the turn simply times out.
             deadline = self._clock.now() + UPDATE_HOLD
             await self._reads.query(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
 
@@ -225,7 +225,7 @@ class DurableStore:
         )
 
     async def declare(self, bucket: str, deadline: float) -> None:
-        """Reserve a bucket name for durable use, with the same errors as `submit`."""
+        """Reserve a bucket name for durable use. Raises the same errors as `submit`."""
         await self._kernel.log.execute(
             DurableNames, DeclareDurableBucket(bucket), timeout=deadline - self._clock.now()
         )
@@ -233,23 +233,23 @@ class DurableStore:
     async def require_data_dir(self, bucket: str, deadline: float) -> None:
         """Wait until a majority of the voters have a data directory.
 
-        From then on, every commit reaches at least one disk that takes part in every later
+        From then on, every commit is persisted by at least one voter that takes part in every later
         election.
 
         Raises:
             RejectedError: If no member has a data directory.
-            UnavailableError: If such members haven't become voters by the deadline.
+            UnavailableError: If the members with a data directory aren't voters by the deadline.
         """
         kernel = self._kernel
         await kernel.log.wait_joined(deadline)
         while self._settings.require_data_dir and (lacking := kernel.log.volatile_majority()):
-            # The members' setting decides, so that an unmodified client works against a test
-            # fixture.
+            # Follow the members' setting rather than the local one, so that an unmodified client
+            # works against a test fixture.
             if not (await self.usage(deadline)).requires_data_dir:
                 return
             problem = (
                 f"bucket {bucket!r} is durable, but these voters have no data directory and would "
-                f"lose it when they stop: {', '.join(lacking)}"
+                f"lose its data when they stop: {', '.join(lacking)}"
             )
             if not kernel.members.any_has_data_dir():
                 raise RejectedError(
@@ -293,14 +293,14 @@ class DurableStore:
                 await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
             self._is_polling = False
-            self._wake_watchers(None)  # If the node has stopped, their next read raises.
+            self._wake_watchers(None)  # If the node has stopped, their next read will raise.
 
     def _wake_watchers(self, hashes: list[int] | None) -> None:
         for key in self._watchers if hashes is None else hashes:
             for changed in self._watchers.get(key, ()):
                 changed.set()
 
-    # The serving side, on nodes that hold the Raft log.
+    # Request handlers, which run on nodes with a Raft log replica.
 
     def _on_event(self, event: object) -> None:
         revision = self.machine.revision
@@ -327,7 +327,8 @@ class DurableStore:
         if entry is None or not expiry_of(entry):
             return entry
         ttl_ms = expiry_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
-        # Only a command may expire a key, or it could reappear on a node with a slower clock.
+        # Only a Raft command may expire a key. Otherwise an expired key could reappear when read
+        # from a node with a slower clock.
         return pack_entry(version_of(entry), expiry=max(1, ttl_ms), flags=0, value=value_of(entry))
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
@@ -355,8 +356,8 @@ class DurableStore:
     async def _read_in_turn(self, name: bytes) -> bytes | None:
         restores = self._restores
         await self._turns.take(name)
-        if self._restores != restores:  # The machine may now be empty, as it is on an observer.
-            raise UnavailableError("the member's state was replaced while the update waited")
+        if self._restores != restores:  # A restore may have emptied the state machine.
+            raise UnavailableError("the member's state was replaced while the update was queued")
         return self._entry(name)
 
     async def _changes_after(self, after: int) -> DurableKeyChanges:
@@ -420,10 +421,10 @@ class _UpdateTurns:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._queues: dict[bytes, deque[trio.Event]] = {}
-        """A queue for each name, whose first event is set and represents the current turn."""
+        """The queued updates of each key. The first event is set and holds the current turn."""
 
     async def take(self, name: bytes) -> None:
-        """Wait for a turn, which lasts until `end` is called or `UPDATE_HOLD` seconds pass."""
+        """Wait for exclusive access to a key, held until `end` or for `UPDATE_HOLD` seconds."""
         turn, queue = trio.Event(), self._queues.setdefault(name, deque())
         queue.append(turn)
         if len(queue) == 1:
@@ -437,7 +438,7 @@ class _UpdateTurns:
                 queue.remove(turn)
 
     def end(self, name: bytes, turn: trio.Event | None = None) -> None:
-        """End a key's current turn, unless `turn` is given and is no longer current."""
+        """Let a key's next update run. If `turn` is given, do so only if it is still current."""
         queue = self._queues.get(name)
         if queue is not None and turn in (None, queue[0]):
             queue.popleft()

@@ -58,13 +58,13 @@ class DurableBucket(Bucket[T]):
     async def _begin(self, wait: float, *, writes: bool) -> float:
         """Check that an operation may proceed, and return its deadline.
 
-        The first write reserves the name, so that no node can use it for an in-memory bucket
-        afterward.
+        The first write reserves the bucket's name, so that no node can use it for an in-memory
+        bucket afterward.
         """
         deadline, store = self._clock.now() + wait, self._store
         await self._kernel.log.wait_joined(deadline)
         self._kernel.access.require("kv.write" if writes else "kv.read", self.name)
-        if self.name not in store.declared.names:  # This node may not have caught up yet.
+        if self.name not in store.declared.names:  # The local state may be stale.
             await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         is_declared = self.name in store.declared.names
         if writes or not is_declared:
@@ -92,7 +92,7 @@ class DurableBucket(Bucket[T]):
         if page.names:
             raise RejectedError(
                 f"bucket {self.name!r} has keys in memory, so it can't be opened with "
-                "durable=True; copy them to a durable bucket with another name, or delete them",
+                "durable=True; copy the keys to a durable bucket with another name, or delete them",
                 reason="bucket_kind",
             )
 
@@ -117,8 +117,8 @@ class DurableBucket(Bucket[T]):
     ) -> Version:
         if version is not None:
             raise RejectedError(
-                f"bucket {self.name!r}: a durable write gets its version when it commits, so it "
-                "can't be retried with version=; read the key and write it with if_version"
+                f"bucket {self.name!r}: durable buckets don't support version=, because versions "
+                "are assigned on commit; read the key and write it with if_version"
             )
         required = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
         with self._span("delete" if value is None else "put"):
@@ -160,7 +160,7 @@ class DurableBucket(Bucket[T]):
         return ScanPage(keys, len(keys) < limits.KV_BULK_KEYS)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
-        # Errors are left to the read that follows, which also rechecks the authorization policy.
+        # Ignore errors here. The next read reports them and rechecks the authorization policy.
         with (
             self._kernel.access_control.until_rules_change(),
             self._store.watching(self._prefix + key) as changed,
@@ -179,7 +179,7 @@ class DurableBucket(Bucket[T]):
 
 @dataclass(frozen=True)
 class _DurableUpdateTarget:
-    """Adapts one key to `_cluster/combiner.py`, using the key's entry as the state."""
+    """Adapts one key to the update combiner (`_cluster/combiner.py`), with its entry as state."""
 
     store: DurableStore
     name: bytes

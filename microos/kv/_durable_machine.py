@@ -1,18 +1,20 @@
-"""State machines 8 and 9, which hold the keys and the names of all durable buckets.
+"""State machines 8 and 9, which store the keys and the names of all durable buckets.
 
     write ─▶ condition holds? ─▶ within the quota? ─▶ all of its keys change, or none
     tick  ─▶ advances the clock, so that keys expire even when nobody writes
 
-Only nodes with a Raft log hold the keys. Every node holds the names, so that it can tell durable
-buckets from in-memory ones without a request.
+Only nodes with a Raft log replica store the keys. Every node stores the bucket names, so that it
+can distinguish durable buckets from in-memory ones without a network request.
 
 Invariants:
 
 - A version is the write's revision followed by the key's position in the command. Revisions include
   the cluster epoch, so a version is never reused, even after a recovery or a restore.
-- TTLs run on the machine's own clock, which advances with log time within one cluster epoch. A
-  restored key therefore keeps its remaining TTL, whatever the log time of its new cluster.
-- Results never contain values, because results are cached in sessions, which clients hold too.
+- TTLs are measured on the state machine's own clock, which follows the Raft log's timestamps within
+  one cluster epoch. A restored key therefore retains its remaining TTL, regardless of the
+  timestamps in its new cluster.
+- Command results never contain values, because results are cached in sessions, which are also
+  replicated to client nodes.
 """
 
 from itertools import islice, takewhile
@@ -44,11 +46,11 @@ NAMES_MACHINE = 9
 
 EXPIRED_MAX = 1024
 """The maximum number of expired keys that one command removes, so that a mass expiry doesn't block
-the event loop. The remaining ones are already treated as absent.
+the event loop. Expired keys that haven't been removed yet are already treated as absent.
 """
 
 Name = Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
-"""The bucket name, a zero byte, and the key."""
+"""A key's storage name: the bucket name, a zero byte, and the key."""
 
 _Value = Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)]
 Entry = Annotated[bytes, msgspec.Meta(min_length=HEADER_SIZE)]
@@ -65,13 +67,13 @@ class DurableWrite(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ]
     """Pairs of name and new value, where None deletes the key."""
     ttl: _Number | None = 0
-    """In milliseconds. 0 means no expiry, and None keeps the expiry of the current value."""
+    """The TTL in milliseconds. 0 means no expiry, and None preserves the current expiry."""
     condition: _Version | None = None
     """The version that the keys must have, or `NO_VERSION` if they must be absent."""
 
 
 class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Advance the clock, and adopt the leader's quota."""
+    """Advance the state machine's clock, and apply the leader's quota setting."""
 
     quota: Annotated[int, msgspec.Meta(ge=0, le=limits.KV_DURABLE_QUOTA_MAX)]
 
@@ -89,7 +91,7 @@ Result = DurableWritten | DurableConflict
 
 
 class DurableKeysTouched(msgspec.Struct, frozen=True):
-    """A command wrote these keys, tried to write them, or removed them because they had expired."""
+    """The keys that a command wrote, attempted to write, or removed on expiry."""
 
     names: tuple[bytes, ...]
 
@@ -116,7 +118,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         self.revision = state.revision
         """The revision of the last command."""
         self._log_time = state.log_time
-        """The log time of the last command, in milliseconds."""
+        """The Raft log timestamp of the last command, in milliseconds."""
         self.clock = state.clock
         """The time against which TTLs are measured, in milliseconds."""
         self.quota = state.quota
@@ -126,7 +128,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
             (end, name) for name, entry in entries.items() if (end := expiry_of(entry))
         )
         self.size = sum(map(cost_of, entries, entries.values()))
-        """Bytes that count against the quota."""
+        """The number of bytes that count against the quota."""
 
     def dump(self) -> _DurableSnapshot:
         names, entries = list(self._entries), list(self._entries.values())
@@ -198,7 +200,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
 
     @property
     def next_expiry(self) -> int | None:
-        """When the next key expires, on `clock`."""
+        """The time at which the next key expires, in milliseconds on `clock`."""
         return self._expiries[0][0] if self._expiries else None
 
     def get(self, name: bytes) -> bytes | None:
@@ -208,12 +210,12 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         return None if entry is None or is_tombstone(entry) else entry
 
     def scan(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
-        """Return up to `count` sorted names after `after` that start with `prefix`."""
+        """Return up to `count` key names that start with `prefix` and sort after `after`."""
         names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
 
     def buckets(self) -> list[bytes]:
-        """Return the sorted names of the buckets that have keys."""
+        """Return the sorted names of the non-empty buckets."""
         found: list[bytes] = []
         after = b""
         while len(found) < limits.KV_DURABLE_BUCKETS_MAX and (names := self.scan(b"", after, 1)):
@@ -247,7 +249,7 @@ class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]
 
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
-        """Replaced rather than mutated, so that reading it is thread-safe."""
+        """The reserved names. The set is replaced, never mutated, so reading it is thread-safe."""
 
     def execute(
         self,
@@ -258,8 +260,8 @@ class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]
     ) -> DurableWritten:
         if command.bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
             raise LimitError(
-                f"the cluster has {limits.KV_DURABLE_BUCKETS_MAX} durable buckets, which is the "
-                "limit; use key prefixes within one of them",
+                f"the cluster has reached the limit of {limits.KV_DURABLE_BUCKETS_MAX} durable "
+                "buckets; use key prefixes within an existing bucket",
                 reason="count",
             )
         self.names |= {command.bucket}

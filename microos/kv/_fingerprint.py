@@ -1,13 +1,14 @@
-"""Hash Python values, including their types, into keys that are the same in every process.
+"""Hash Python values, including their types, into cache keys that are stable across processes.
 
-Two values get the same fingerprint only if a function could not tell them apart by their types and
-contents. That is stricter than `==`: `1`, `1.0` and `True` differ, and so do equal instants with
-different UTC offsets and equal dicts in different orders. A needless difference costs one cache
-miss, whereas a collision would return somebody else's result. For the same reason the hash is
-SHA-256, and an object whose contents are unknown is rejected.
+Two values have the same fingerprint only if a function could not distinguish them by their types
+and contents. That is stricter than `==`: `1`, `1.0` and `True` differ, as do equal datetimes with
+different UTC offsets and equal dicts with different key orders. An unnecessary distinction costs
+one cache miss, whereas a collision would return another call's result. For the same reason the hash
+is SHA-256, and objects that can't be inspected are rejected.
 
-The contents of a subclass are read through its built-in base, because an overridden method may hide
-some of them: `items()` of Flask's `request.args` yields only the first value of each key.
+The contents of a subclass are read through its built-in base class, because an overridden method
+may hide some of them. For example, `items()` on Flask's `request.args` yields only the first value
+of each key.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _BY_STR = (
 
 
 def fingerprint(value: object) -> bytes:
-    """Return 32 bytes that identify a value.
+    """Return a 32-byte hash of a value's type and contents.
 
     Raises:
         TypeError: If the value contains an unsupported object or a reference cycle.
@@ -54,7 +55,7 @@ def fingerprint(value: object) -> bytes:
     try:
         return _digest(value)
     except RecursionError:
-        raise TypeError("it contains itself, or is nested too deeply") from None
+        raise TypeError("the value contains a circular reference or is nested too deeply") from None
 
 
 def qualified_name(thing: Any) -> str:
@@ -86,15 +87,15 @@ def _parts(value: Any) -> Iterator[str | bytes]:
         contents, fields = _contents(value), _field_names(value)
         if contents is None and fields is None:
             raise TypeError(
-                f"the contents of a {type(value).__qualname__} are unknown; pass plain data, or "
-                "make it a dataclass or a pydantic model"
+                f"{type(value).__qualname__} objects are not supported; pass plain "
+                "data, a dataclass or a pydantic model"
             )
         yield contents or b""
         yield from map(_digest, _attributes(value, fields or []))
 
 
 def _contents(value: Any) -> str | bytes | None:
-    """Return the state that isn't held in attributes, or None if the class has no known base."""
+    """Return the state not stored in attributes, or None if the value's class is unsupported."""
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, bytes | bytearray):
@@ -104,7 +105,7 @@ def _contents(value: Any) -> str | bytes | None:
     if isinstance(value, datetime | time):
         base: Any = datetime if isinstance(value, datetime) else time
         zone = getattr(value.tzinfo, "key", None) or value.tzname()
-        # Include the overridden method too, because pandas adds nanoseconds.
+        # Also include the subclass's `isoformat`, because pandas adds nanoseconds to it.
         return f"{base.isoformat(value)} {value.isoformat()} {value.fold} {zone}"
     if isinstance(value, _BY_REPR):
         return next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)
@@ -119,13 +120,13 @@ def _contents(value: Any) -> str | bytes | None:
         base = OrderedDict if isinstance(value, OrderedDict) else dict
         return b"".join(map(_digest, base.items(value)))
     if isinstance(value, MappingProxyType):
-        return _digest(gc.get_referents(value))  # The only way to reach the mapping behind it.
+        return _digest(gc.get_referents(value))  # The only way to access the wrapped mapping.
     if isinstance(value, UUID):
         return hex(value.int)
     if isinstance(value, PurePath):
         return PurePath.__str__(value)
     if hasattr(value, "__pydantic_fields_set__"):
-        # An instance that an ORM has loaded may lack some of these.
+        # A model instance loaded by an ORM may lack some of these attributes.
         names = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
         return _digest([getattr(value, name, None) for name in names])
     if hasattr(value, "get_secret_value"):
@@ -157,7 +158,7 @@ def _attributes(value: Any, fields: list[str]) -> list[tuple[str, Any]]:
         for name in sorted(found)
         if name in fields
         or not (
-            name.startswith(("__", "_sa_"))  # The latter is SQLAlchemy's bookkeeping.
+            name.startswith(("__", "_sa_"))  # `_sa_` is SQLAlchemy's internal state.
             or isinstance(getattr(cls, name, None), cached_property)
         )
     ]
@@ -168,7 +169,8 @@ def _slots(cls: type) -> list[str]:
     return [
         name
         for base in cls.__mro__
-        # The slots of these classes hold caches and metadata. `_contents` has their values.
+        # Skip these classes, whose slots contain caches and metadata. `_contents` covers their
+        # values.
         if base.__module__.partition(".")[0] not in ("pathlib", "uuid")
         for name, member in vars(base).items()
         if isinstance(member, MemberDescriptorType) and not name.startswith("__")

@@ -1,8 +1,8 @@
 """Decides when a starting node's replicas are ready and when a draining node's handover is done.
 
-Both conditions are derived from the ring. The data itself moves by anti-entropy: a draining node
-withdraws from the ring, the new owners pull its slots, and the leader settles each slot once they
-are in sync.
+Both conditions are derived from the ring. The data itself is transferred by anti-entropy: a
+draining node withdraws from the ring, the new owners pull its slots, and the Raft leader commits
+each slot's handover once the new owners are in sync.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from microos.ring.quorum import sources_needed
 from microos.ring.ring import ReplicaOwner, Ring
 
 INTERNAL_PREFIX = b"microos."
-"""The name prefix of the telemetry buckets, whose loss doesn't warrant a warning."""
+"""The name prefix of the internal telemetry buckets, which can be lost without a warning."""
 
 
 def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     """Return why this node's replicas aren't ready, or an empty string if they are.
 
-    A node also waits while the replicas of a crashed owner are being replaced, so that a rollout
-    doesn't go on to stop a second owner of the same slots. It doesn't wait for slots that only an
-    operator can repair, because that would keep every new process out of service.
+    A node also waits while the replicas of a crashed owner are being replaced, so that a rolling
+    deployment doesn't proceed to stop a second owner of the same slots. It doesn't wait for slots
+    that only an operator can repair, because that would prevent every new process from becoming
+    ready.
     """
     ring, me, anti_entropy = core.ring, core.me, core.anti_entropy
     if ring.paused == PAUSE_REASON:
@@ -35,7 +36,8 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
         if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
             return ""  # The ring stays paused until the dead nodes return or are removed.
     if all(member.owner != me for member in ring.members):
-        # Probation can last for minutes, and a ring with enough members doesn't need this node.
+        # After a crash, a node may be barred from the ring for minutes (probation). Don't wait for
+        # that if the ring already has enough members.
         on_probation = any(
             view.node_id == me.node_id and view.crashes for view in kernel.members.adverts.views()
         )
@@ -43,7 +45,8 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
             detail = f", which is paused ({ring.paused})" if ring.paused else ""
             return f"waiting to join the store's ring{detail}"
     if ring.number == 1 and core.under_replicated and not ring.paused:
-        # The first ring moves no data, so nothing else shows that all its owners are alive.
+        # The first ring epoch transfers no data, so wait explicitly to confirm that all of its
+        # owners are alive.
         return "waiting for the other owners of the store's first ring"
     owned, synced = ring.slots_of(me), core.replica.synced
     unsynced = (slot for slot in owned if slot not in synced and me in ring.replica_sets[slot][-1])
@@ -68,9 +71,9 @@ def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[Replica
 
 
 def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
-    """Return the slots that a draining node still owns, or whose entries the owners may lack."""
+    """Return what a draining node must still hand over, or None if it is safe to stop."""
     ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
-    # Nodes that have just joined count too, even before gossip has delivered their metadata.
+    # Include nodes that have just joined, even if gossip hasn't delivered their metadata yet.
     staying = {member.node_id: advert_of(member) for member in kernel.members.staying()}
     recipients = [
         view
@@ -81,13 +84,15 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
     description = f"{keys} {'key' if keys == 1 else 'keys'} in {slots} slots"
     if not slots and not kernel.log.staying_voters_have_quorum():
-        # Slots settle through the log, so nodes that stop together need each other's votes.
+        # Slot handovers are committed through the Raft log, so nodes that shut down concurrently
+        # must stay up to provide a quorum for each other.
         slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
         description = f"{slots} slots of other stopping nodes"
     if not slots or (not keys and (ring.paused or not kernel.log.has_leader)):
         return None
     if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
-        # The ring can't change any more, which is harmless if the others have everything anyway.
+        # Without a Raft quorum the ring can't change, but stopping is still safe if the remaining
+        # owners already store all of this node's data.
         live = {
             ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"
         }
@@ -105,7 +110,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         # Detecting and replacing a dead owner counts as progress, even though no data moves.
         marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
         obstacle=_obstacle(kernel, core, recipients, down),
-        is_at_risk=store.has_application_data,  # A cache can be refilled.
+        is_at_risk=store.has_application_data,  # Cached data can be recomputed.
     )
 
 

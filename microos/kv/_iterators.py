@@ -34,7 +34,8 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
     """An async iterator over key-value pairs, as returned by `Bucket.scan`.
 
     Don't instantiate this class directly. It fetches one page of keys at a time, so you can stop
-    early without reading the whole bucket. If a step fails or is cancelled, you can keep iterating.
+    early without reading the whole bucket. If fetching an item fails or is cancelled, you can
+    continue iterating afterward.
 
     Example:
         >>> users = node.kv.bucket("users", int)
@@ -153,7 +154,7 @@ class KeyWatch(ClosableIterator[S]):
             if version != self._last_version:
                 self._last_version = version
                 return entry
-            # A write has reached an owner but not yet a quorum.
+            # Back off if an owner reported a newer write that hasn't reached a quorum yet.
             if newest and is_newer(newest, head):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1

@@ -28,7 +28,7 @@ from microos.ring.store import SEPARATOR
 T = TypeVar("T")
 
 BUCKETS_MAX = 100
-"""The maximum number of names that `Kv.buckets` returns."""
+"""The maximum number of bucket names that `Kv.buckets` returns."""
 
 
 class KvStatistics(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class KvStatistics(msgspec.Struct, frozen=True):
     joint: int
     """The number of this node's slots whose replica set is changing."""
     filling: int
-    """The number of slots that this node is still pulling from other owners."""
+    """The number of slots whose data this node is still copying from other owners."""
     handing_over: int
     """The number of slots that this node still stores but no longer owns."""
     entries: int
@@ -69,7 +69,7 @@ class KvStatistics(msgspec.Struct, frozen=True):
     evicted: int
     """The number of values evicted for lack of memory since the node started."""
     bytes_pulled: int
-    """The number of bytes pulled from other owners since the node started."""
+    """The number of bytes copied from other owners since the node started."""
     in_flight: int
     """The number of store operations in progress on this node."""
 
@@ -140,8 +140,8 @@ class Kv(Handle):
         A bucket is either durable or in-memory, and the first durable write reserves its name
         permanently. Operations raise `RejectedError` with the reason `bucket_kind` if you use a
         reserved name without `durable=True`, or pass `durable=True` for a name that has keys in
-        memory. They raise it with the reason `no_data_dir` if the bucket is durable but the voters
-        have no data directory.
+        memory. The reason is `no_data_dir` if the bucket is durable but the voters have no data
+        directory.
 
         Args:
             name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
@@ -163,8 +163,8 @@ class Kv(Handle):
         """
         if durable and evict:
             raise ValueError(
-                f"bucket {name!r}: a durable bucket never evicts values, so it can't have "
-                "evict=True; remove one of the two options"
+                f"bucket {name!r}: durable=True can't be combined with evict=True, because "
+                "a durable bucket never evicts values; remove one of the two options"
             )
         options = BucketOptions(name, type, ttl, consistency, self._timeout)
         if durable:
@@ -227,7 +227,8 @@ class Kv(Handle):
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
 
-        Unlike `Node.wait_ready`, this describes the whole cluster, and can become false again.
+        Unlike the condition of `Node.wait_ready`, this one covers the whole cluster and can become
+        false again later.
         """
         await self._driver.wait_ready()
 
@@ -241,7 +242,7 @@ class Kv(Handle):
         return self._kernel.ring.current()[0]
 
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
-        """Return the sorted names of the buckets that have keys, whether durable or in memory.
+        """Return the sorted names of all non-empty buckets, whether durable or in-memory.
 
         Buckets that the authorization policy doesn't let this application read are omitted. Each
         bucket can cost a request to every replica owner, so the result is limited to 100 names.
@@ -268,7 +269,7 @@ class Kv(Handle):
         access = self._kernel.access
         if self._durable.declared.names and self._kernel.log.has_leader:
             found += (await self._durable.usage(deadline)).buckets
-        else:  # Without a leader, we can't tell which of them have keys.
+        else:  # Without a Raft leader we can't check which are empty, so list them all.
             found += self._durable.declared.names
         found = sorted({*found})[:BUCKETS_MAX]
         return [name for name in found if not access.guards_data or access.allows("kv.read", name)]

@@ -3,9 +3,10 @@
     owner   ── starts or stops holding application data ──▶ log
     ring    ── a slot lost all its owners, and one of them held data ──▶ leader ──▶ log
 
-The record lives in the Raft log because the only processes that knew about the data are the ones
-that died. Caches and microos's internal buckets don't count as application data. Owners report once
-per second and on shutdown, so a crash within a second of an owner's first key goes unnoticed.
+The record is stored in the Raft log because, after a loss, no surviving process would otherwise
+know that the data had existed. Caches and microos's internal buckets don't count as application
+data. Owners report once per second and on shutdown, so a loss goes undetected if an owner crashes
+within a second of storing its first key.
 """
 
 from contextlib import suppress
@@ -29,15 +30,15 @@ MACHINE_NUMBER = 10
 HOLDERS_MAX = 4 * limits.RING_MEMBERS_MAX
 
 EMPTY_AFTER = 10.0
-"""Seconds without data before an owner reports being empty. Short-lived keys would otherwise cause
-a steady stream of commands.
+"""Seconds for which an owner must store no application data before it reports being empty. Without
+this delay, short-lived keys would cause a steady stream of Raft commands.
 """
 
 COMMIT_TIMEOUT = 5.0
-"""Seconds to wait for a commit."""
+"""Seconds to wait for a report to be committed to the Raft log."""
 
 STOP_TIMEOUT = 0.5
-"""The commit timeout during shutdown, when the majority may be shutting down too."""
+"""The commit timeout during shutdown. It is short because the voters may be shutting down too."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -58,7 +59,7 @@ class DataLoss(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ring_epoch: _Count
     """The ring epoch in which these slots were reassigned."""
     revision: _Count
-    """The ring revision at which the last of these slots got new owners."""
+    """The ring revision at which the last of these slots was reassigned."""
 
 
 class UpdateDataHolders(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -99,7 +100,7 @@ class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
             updated = {*self.holders, *command.add} - {*command.remove}
             self.holders = tuple(sorted(updated))[:HOLDERS_MAX]
         elif last is None or command.revision > last.revision:
-            # Slots settle in batches, so merge the losses of one ring epoch.
+            # Slots are reassigned in several batches, so merge all losses within one ring epoch.
             if last is not None and last.ring_epoch == command.ring_epoch:
                 slots = min(SLOTS, last.slots + command.slots)
                 command = msgspec.structs.replace(command, time=last.time, slots=slots)
@@ -119,7 +120,9 @@ class DataLossReporter:
         self.machine = DataLossMachine()
         self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
-        """Losses awaiting a commit. All members collect them, in case the leader changes."""
+        """Losses that haven't been committed yet. Every member tracks them in case it is
+        elected.
+        """
         self._held_at = self._clock.now()
         kernel.machines.register(self.machine, lambda event: None)
         kernel.ring.has_application_data = self._has_application_data
@@ -133,7 +136,8 @@ class DataLossReporter:
         self._previous, self._ring = self._ring, self._kernel.ring.current()[0]
 
     def _has_application_data(self, departed: tuple[ReplicaOwner, ...]) -> bool:
-        # Any holder counts, because it may have just handed its keys to an owner that then died.
+        # Consider every owner that stored data, because it may have just handed its keys over to an
+        # owner that then died.
         owners = self._kernel.ring.current()[0].holdings
         return any(owner in owners or owner in departed for owner in self.machine.holders)
 
@@ -179,5 +183,5 @@ class DataLossReporter:
                 await self._submit(loss)
 
     async def _submit(self, command: Command) -> None:
-        with suppress(MicroosError):  # The next round retries if the state still differs.
+        with suppress(MicroosError):  # The next periodic report retries if necessary.
             await self._kernel.log.execute(DataLossMachine, command, timeout=COMMIT_TIMEOUT)

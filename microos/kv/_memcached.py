@@ -85,7 +85,7 @@ def _name(key: bytes) -> str:
 
 
 def _expiration_time(ttl_ms: int) -> int:
-    """Convert a TTL to memcached's expiration time: seconds from now, or a Unix time if long."""
+    """Convert a TTL to memcached's expiration time: seconds, or a Unix time beyond 30 days."""
     seconds = ceil(ttl_ms / 1000.0)
     return seconds if seconds <= RELATIVE_TTL_MAX else int(time.time()) + seconds
 

@@ -9,7 +9,7 @@ from microos.kv._server_bucket import BucketBackend, ServerBuckets, current_vers
 
 
 class _MemoryBucketBackend(BucketBackend):
-    """A backend that is just a dictionary. It never removes expired entries."""
+    """A backend that stores entries in a dictionary and never removes expired ones."""
 
     timeout = 5.0
     errors = rejections = ()

@@ -77,7 +77,7 @@ class RingBucket(Bucket[T]):
     async def _read_batch(
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> list[Any]:
-        """Read keys in batches, then reread any undecided ones individually and concurrently."""
+        """Read keys in batches, then reread individually any whose result was inconclusive."""
         names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 

@@ -54,7 +54,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 WATCH_INTERVAL = 1.0
-"""Seconds between two polls of a watched key."""
+"""The polling interval for a watched key, in seconds."""
 
 
 class BucketBackend(Protocol):
@@ -65,7 +65,7 @@ class BucketBackend(Protocol):
     errors: tuple[type[Exception], ...]
     """All exception types that the client raises."""
     rejections: tuple[type[Exception], ...]
-    """The subset of `errors` that means that the server rejected the request."""
+    """The exception types in `errors` that indicate that the server rejected the request."""
 
     def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the entries of these keys, in order."""
@@ -98,10 +98,10 @@ def current_version(entry: bytes | None) -> bytes:
 
 
 class ServerBucket(Bucket[T]):
-    """A bucket on a `BucketBackend`, where its keys are stored as `BUCKET:KEY`.
+    """A bucket stored in a `BucketBackend`, under keys of the form `BUCKET:KEY`.
 
     Args:
-        run: Runs a blocking function.
+        run: The executor for blocking calls to the backend.
     """
 
     def __init__(
@@ -131,7 +131,7 @@ class ServerBucket(Bucket[T]):
                     reason="connection_lost",
                 ) from error
             raise UnavailableError(
-                f"{text}; check the server and its address", reason="connection_lost"
+                f"{text}; check the server's address and status", reason="connection_lost"
             ) from error
         return result
 
@@ -158,7 +158,7 @@ class ServerBucket(Bucket[T]):
     ) -> Version:
         if version is not None:
             raise RejectedError(
-                f"bucket {self.name!r}: this server cannot retry a write by its version; "
+                f"bucket {self.name!r}: version= is not supported on an external server; "
                 "read the value and write it with if_version"
             )
         name, new = self._prefix + key, _next_version()
@@ -264,7 +264,7 @@ async def _in_worker_thread(function: Callable[[], R]) -> R:
 
 
 class _BlockingIterator(ThreadIteratorProxy):
-    """An iterator of a blocking bucket, whose `with` block needs no node."""
+    """A blocking bucket's iterator, which works as a context manager without a node."""
 
     def __enter__(self) -> Any:
         self._front_end.run(self._handle.__aenter__())  # type: ignore[attr-defined]

@@ -1,8 +1,8 @@
 """The read and write steps of an atomic update on the ring.
 
-Updates from different nodes are serialized at the key's coordinator. The read queues there behind
-earlier updates, and the coordinator then holds back other writes until this update has written
-(`ring/conditional_write.py`).
+Updates from different nodes are serialized at the key's coordinator. An update's read queues there
+behind earlier updates, and the coordinator then delays other conditional writes until this update's
+write has arrived (`ring/conditional_write.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RunOperation = Callable[[Callable[[StoreCore, float], int], float, int], Awaitab
 
 
 class RingUpdateTarget(msgspec.Struct, frozen=True):
-    """Adapts one key to `_cluster/combiner.py`, using the key's entry as the state."""
+    """Adapts one key to the update combiner (`_cluster/combiner.py`), with its entry as state."""
 
     run: RunOperation
     slot: int
@@ -66,5 +66,5 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
         def begin(core: StoreCore, now: float) -> int:
             return core.end_update(self.slot, self.name, deadline=now + UPDATE_HOLD, now=now)
 
-        with suppress(MicroosError):  # The hold also times out after `UPDATE_HOLD`.
+        with suppress(MicroosError):  # If this fails, the reservation simply times out.
             await self.run(begin, inf, 0)

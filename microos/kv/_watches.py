@@ -1,15 +1,15 @@
-"""The watching side of key watches, all of which share one change stream per owner.
+"""The client side of key watches, which are multiplexed over one change stream per owner.
 
     KeyWatch ─▶ wait_for_newer ─▶ watched key ◀─ headers ─ stream ◀─▶ owner (`ring/watchers.py`)
 
-However many keys a stream carries, it has at most two calls in flight: a `WatchKeysRequest` that
-adds and removes keys, and a `PollKeysRequest` that waits for changes. A reported change is only a
-hint to reread the key.
+Regardless of how many keys a stream covers, it has at most two calls in flight: a
+`WatchKeysRequest` that adds and removes keys, and a `PollKeysRequest` that waits for changes. A
+reported change is only a hint to reread the key.
 
-A key is watched at all of its live owners. Every acknowledged write reaches at least one of them,
+A key is watched on all of its live owners. Every acknowledged write reaches at least one of them,
 so a watch doesn't depend on detecting that an owner has failed or missed a write. After any error
-the stream restarts and the owner reports the current header of every key, so that no change is lost
-and unchanged keys aren't reread.
+the stream restarts and the owner reports the current entry header of every key, so that no change
+is lost and unchanged keys aren't reread.
 """
 
 from __future__ import annotations
@@ -44,10 +44,12 @@ REOPEN_BACKOFF = Backoff(0.1, 2.0)
 """The delay before restarting a failed stream."""
 
 REREAD_INTERVAL = 1.0
-"""Seconds between reads of a key for which the owners' reports are inconclusive."""
+"""The fallback polling interval, in seconds, for a key whose changes may go unreported."""
 
 LINGER = 5.0
-"""Seconds between sweeps. A key stays watched for one or two sweeps after its last wait."""
+"""Seconds between sweeps for idle watches. A key remains watched for one to two intervals after its
+last waiter leaves.
+"""
 
 Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]
 
@@ -58,21 +60,21 @@ class _WatchedKey:
     def __init__(self, slot: int) -> None:
         self.slot = slot
         self.heads: dict[ReplicaOwner, bytes | None] = {}
-        """The header that each owner last reported, or None if it has no entry."""
+        """The entry header that each owner last reported, or None if it stores no entry."""
         self.unwatched_at: ReplicaOwner | None = None
-        """An owner that had no capacity to watch this key."""
+        """An owner that declined to watch this key because it has reached its watch limit."""
         self.waiters = 0
         self.reported = trio.lowlevel.ParkingLot()
 
 
 class _OwnerStream:
-    """The keys that this node watches at one owner."""
+    """The change stream for the keys that this node watches on one owner."""
 
     def __init__(self, owner: ReplicaOwner) -> None:
         self.owner = owner
         self.names: dict[bytes, None] = {}
         self.unsent: OrderedDict[bytes, None] = OrderedDict()
-        """Names added or removed since the last request to the owner."""
+        """The keys added or removed since the last request to the owner."""
         self.number = 0
         """The stream's ID at the owner, or 0 until it is opened."""
         self.is_busy = False
@@ -95,13 +97,13 @@ class KeyWatches:
         self._post = post
         self._keys: dict[bytes, _WatchedKey] = {}
         self._owners: dict[int, tuple[ReplicaOwner, ...]] = {}
-        """The owners at which keys are watched, for each slot that has had a watched key."""
+        """The owners to watch keys on, for each slot in which a key has been watched."""
         self._streams: dict[ReplicaOwner, _OwnerStream] = {}
         self._last_number = 0
         self._idle: dict[bytes, None] = {}
-        """Keys whose last wait ended since the last sweep."""
+        """Keys that have become idle since the last sweep."""
         self._expiring: dict[bytes, None] = {}
-        """Keys whose last wait ended before the last sweep."""
+        """Keys that were already idle at the last sweep, and will be dropped by the next."""
         self._is_sweep_scheduled = False
         self._is_closed = False
 
@@ -145,7 +147,7 @@ class KeyWatches:
                 self._schedule_sweep()
 
     def close(self) -> None:
-        """End all waits and streams, because the node has stopped."""
+        """Wake all waiters and discard all streams, because the node has stopped."""
         self._is_closed = True
         self._streams.clear()
         for key in self._keys.values():
@@ -192,7 +194,7 @@ class KeyWatches:
             self._clock.call_at(self._clock.now() + LINGER, self._sweep)
 
     def _sweep(self) -> None:
-        """Stop watching the keys that nobody has waited for since the last sweep."""
+        """Stop watching the keys that have had no waiters since the last sweep."""
         if self._is_closed:
             return
         expired, self._expiring, self._idle = self._expiring, self._idle, {}
@@ -214,7 +216,7 @@ class KeyWatches:
         if self._streams.get(stream.owner) is not stream:
             return
         if not stream.names:
-            del self._streams[stream.owner]  # The owner expires it once the polls stop.
+            del self._streams[stream.owner]  # The owner's side expires when polling stops.
             return
         if stream.is_busy or not stream.unsent:
             return

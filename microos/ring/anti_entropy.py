@@ -54,18 +54,21 @@ TRANSFERS_MIN, TRANSFERS_MAX = 4, 64
 """The bounds on the number of concurrent slot transfers."""
 
 PAGES_IN_FLIGHT = 16
-"""Transfers are pipelined up to this many full pages. Small slots then don't each cost a round trip
-in sequence, while large ones neither flood a slow link nor monopolize the event loop."""
+"""Transfers are pipelined, with up to this many full pages in flight. Pipelining avoids a
+sequential round trip for each small slot, and the limit keeps large slots from saturating a slow
+link or monopolizing the event loop.
+"""
 
 OUT_OF_MEMORY_RETRY_DELAY = 2.0
 """Seconds before a node that ran out of memory tries to fill its replicas again."""
 
 FILL_RETRY_DELAY = 0.1
-"""Seconds before retrying the sources that couldn't be counted."""
+"""Seconds before retrying the source replicas that don't count toward a fill yet."""
 
 EXTRA_SOURCES_WAIT = 2.0
-"""Seconds that a fill waits for more sources than it strictly needs. A write acknowledged by a
-single owner may be lost with that owner, but shouldn't be lost merely because the slot moves.
+"""Seconds that a fill waits for source replicas beyond the required minimum. A write acknowledged
+by a single owner may be lost if that owner fails, but it shouldn't be lost merely because the slot
+is reassigned.
 """
 
 TRANSFER_BURST = 0.1
@@ -75,12 +78,12 @@ PURGE_INTERVAL = 0.25
 """Seconds between scans for tombstones to purge."""
 
 PURGE_SLOTS, PURGE_SLOTS_MAX = 16, 64
-"""Slots per scan, normally and under memory pressure. Severe pressure raises the latter up to
-fourfold. Scanning takes about 50 ns per entry.
+"""The number of slots scanned for tombstones per interval, normally and under memory pressure.
+Severe pressure raises the second limit up to fourfold. Scanning takes about 50 ns per entry.
 """
 
 LEAVING_GRACE = 0.2
-"""Seconds for which a draining node keeps a slot that it no longer owns."""
+"""Seconds for which a draining node retains the data of a slot that it no longer owns."""
 
 
 class ReplicaFill(msgspec.Struct):
@@ -97,14 +100,14 @@ class ReplicaFill(msgspec.Struct):
 
 
 class AntiEntropy:
-    """Brings a node's replicas into sync and keeps them there."""
+    """Synchronizes a node's replicas with the other owners and repairs any divergence."""
 
     def __init__(self, context: AntiEntropyContext, settings: KvSettings, now: float) -> None:
         self.context = context
         self.replica = context.replica
         self._settings = settings
         self._drop_grace = settings.drop_grace
-        """Seconds for which this node keeps a slot that it no longer owns."""
+        """Seconds for which this node retains the data of a slot that it no longer owns."""
         self._fills: dict[int, ReplicaFill] = {}
         self._comparing: dict[ReplicaOwner, None] = {}
         """Owners with a digest comparison in flight."""
@@ -114,10 +117,10 @@ class AntiEntropy:
         """Slots with a queued or running transfer."""
         self._running = 0
         self._foreign: dict[int, float] = {}
-        """Slots that this node stores but doesn't own, and when each may be dropped."""
+        """The earliest time to drop each slot that this node stores but no longer owns."""
         self._drop_at = inf
         self._last_compared = context.replica.me
-        """The peer of the most recent periodic comparison."""
+        """The owner that the most recent periodic digest comparison was sent to."""
         self._purging: dict[int, None] = {}
         """Slots with a purge in progress."""
         self._last_searched = -1
@@ -128,16 +131,16 @@ class AntiEntropy:
         self._rate_limit_until = now
         """When the data fetched so far would have finished arriving at the permitted rate."""
         self._throttled: deque[SlotPull] = deque()
-        """Transfers that the rate limit is holding back."""
+        """Slot transfers that are delayed by the rate limit."""
         self._page_load = 1.0
-        """The decaying peak of the work per request, in full pages."""
+        """The recent peak size of a transfer request, in full pages. It decays over time."""
         self._full_at = -inf
-        """When a fill last ran out of memory."""
+        """The time at which filling a replica last failed for lack of memory."""
         self._out_of_memory_slots: dict[int, None] = {}
-        """Slots whose fill has run out of memory."""
+        """Slots whose replica couldn't be filled because the store ran out of memory."""
         self.bytes_pulled = 0
         self.entries_filled = 0
-        """The number of entries that fills have stored, as a measure of progress."""
+        """The number of entries copied into filling replicas, used to detect progress."""
 
     @property
     def deadline(self) -> float:
@@ -161,7 +164,7 @@ class AntiEntropy:
         return len(self._foreign)
 
     def has_live_source(self) -> bool:
-        """Return whether any fill still lacks the entries of a source that is up."""
+        """Return whether any filling replica has yet to merge the entries of a live source."""
         return any(
             owner not in fill.merged and self.context.is_up(owner)
             for slot, fill in self._fills.items()
@@ -210,7 +213,7 @@ class AntiEntropy:
             self._fill_at = min(self._fill_at, now)
 
     def _needs_fill(self, slot: int) -> bool:
-        """Return whether the replica is out of sync and this node will remain an owner."""
+        """Return whether the local replica is out of sync and this node will remain an owner."""
         replica_sets = self.replica.ring.replica_sets[slot]
         return self.replica.me in replica_sets[-1] and not self.replica.is_in_sync(slot)
 
@@ -226,14 +229,17 @@ class AntiEntropy:
         """Adopt another replica's GC watermark if it is higher."""
         fill = self._fills.get(slot)
         if self.replica.store.raise_gc_watermark(slot, gc_watermark) and fill is not None:
-            # Entries between the old and new watermarks are now in doubt, and the sources counted
-            # so far weren't checked for them.
+            # Entries between the old and new watermarks may now have been deleted, and the sources
+            # merged so far weren't asked to confirm them.
             fill.counted.clear()
             fill.merged.clear()
             fill.unconfirmed = self._unconfirmed_names(slot)
 
     def require_confirmation(self, slot: int, name: bytes) -> bool:
-        """Keep an entry only if a source confirms it. Return False if the replica already votes."""
+        """Mark an entry to be dropped unless a source replica confirms that it still exists.
+
+        Return False if the slot isn't being filled or its replica already counts toward quorums.
+        """
         fill = self._fills.get(slot)
         if fill is None or slot in self.replica.synced:
             return False
@@ -306,7 +312,7 @@ class AntiEntropy:
         self.replica.mark_in_sync(slot)
 
     def _drop_unconfirmed(self, slot: int, fill: ReplicaFill) -> None:
-        """Drop the entries that no source has, unless they have since been overwritten."""
+        """Drop the entries that no source confirmed, unless they have since been overwritten."""
         store = self.replica.store
         for name in fill.unconfirmed:
             entry = store.get(slot, name, 0)
@@ -373,7 +379,7 @@ class AntiEntropy:
             self._check_fill(slot, now)
 
     def confirm(self, slot: int, names: Iterable[bytes] | None) -> None:
-        """Record that an in-sync source has these keys, or all local keys if `names` is None."""
+        """Record that an in-sync source stores these keys, or all local keys if `names` is None."""
         fill = self._fills.get(slot)
         if fill is None:
             return
@@ -387,7 +393,7 @@ class AntiEntropy:
         return slot in self._fills
 
     def filled(self, slot: int, stored: int, is_full: bool, now: float) -> None:
-        """Record how many entries of a page a fill has stored, and whether some didn't fit."""
+        """Record how many fetched entries were stored, and whether the store ran out of memory."""
         self.entries_filled += stored
         if is_full:
             self._out_of_memory_slots[slot] = None
@@ -437,10 +443,10 @@ class AntiEntropy:
         return jittered(self._settings.compare_interval, (0.75, 1.25), self.context.random)
 
     def exchange_clocks(self) -> None:
-        """Contact the other owners, so that `transit.py` can time their first writes.
+        """Exchange clocks with the other owners, so that the first writes' delays can be measured.
 
-        Only the first ring's owners need this, because later ones make contact to fill their
-        replicas.
+        Only the owners in the first ring epoch need this, because later owners exchange clocks
+        while filling their replicas. See `transit.py`.
         """
         ring, me = self.replica.ring, self.replica.me
         if ring.number == 1 and me in ring.holdings:
@@ -465,7 +471,7 @@ class AntiEntropy:
             self._compare(owner, {slot: replica.store.digest(slot) for slot in shared[owner]})
 
     def pull_different(self, owner: ReplicaOwner, slots: Iterable[int]) -> None:
-        """Pull the slots that a peer found to differ, because its replica may be the newer one."""
+        """Pull the slots that a peer reported as different, since it may hold newer entries."""
         ring = self.replica.ring
         for slot in slots:
             if (
@@ -507,7 +513,7 @@ class AntiEntropy:
         pressure = store.tombstone_size * TOMBSTONE_SHARE / store.size_max
         slots = sorted(store.tombstones)
         first = bisect_right(slots, self._last_searched)
-        # Eviction can create tombstones faster than deletion does.
+        # Scan more slots under memory pressure, since eviction creates tombstones quickly.
         count = int(PURGE_SLOTS_MAX * min(pressure, 4.0)) if pressure > 1.0 else PURGE_SLOTS
         for slot in (slots[first:] + slots[:first])[:count]:
             self._last_searched = slot
@@ -523,7 +529,8 @@ class AntiEntropy:
             or not all(map(self.context.is_up, replica_sets[0]))
         ):
             return
-        # The first owner purges on behalf of all, unless another runs short of memory sooner.
+        # Normally only the first owner initiates a purge. The other owners step in at progressively
+        # higher levels of memory pressure.
         rank = replica_sets[0].index(replica.me)
         if rank and pressure <= rank + 1:
             return

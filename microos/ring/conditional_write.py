@@ -67,28 +67,30 @@ of them finish first."""
 
 
 UPDATE_HOLD = 0.25
-"""Seconds for which the front of a key's queue is held for the write that completes an update. This
-must cover a round trip plus the caller's function. A slower write is still safe, because its
-condition fails if another write got in first.
+"""Seconds for which the front of a key's queue is reserved for the write that completes an update.
+This must cover a round trip plus the caller's update function. A write that arrives later is still
+safe, because its version check fails if another write has intervened.
 """
 
 REJECTED_BALLOT_WAIT = 0.25
-"""Seconds to wait for the remaining owners after one has rejected the ballot. The link to one of
-them may be broken, in which case only a higher ballot can succeed.
+"""Seconds to wait for the remaining owners after one has rejected the ballot. If a remaining owner
+is unreachable, only a retry with a higher ballot can succeed.
 """
 
 
 class ConditionalWrite(RingOperation, eq=False, kw_only=True):
-    """A conditional write or, without an entry, a read that brings the value to a quorum."""
+    """A conditional write or, if `entry` is None, a read that ensures a quorum stores its
+    result.
+    """
 
     entry: bytes | None
-    """The entry to write, passed in wire format and without a version, or None to only read."""
+    """The entry to write, in wire format and without a version, or None for a read."""
     condition: Version | None
     """The version that the key must have, 0 if it must be absent, or None for no condition."""
     updater: NodeId | None = None
-    """The node that is starting an update with this read, and whose write will follow."""
+    """If this read starts an update, the ID of the node that will send the matching write."""
     is_held: bool = False
-    """Whether the operation has finished and is only holding the front of the queue."""
+    """Whether the operation has finished and is only reserving the front of the key's queue."""
     earlier_read: ConditionalWrite | None = None
     """The read that started this update, whose ballot may be reusable."""
     _found: dict[ReplicaOwner, bytes] = field(default_factory=dict)
@@ -97,14 +99,14 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     _acks: int = 0
     """The number of owners that have, or may have, stored the entry being accepted."""
     _outcome: object = None
-    """The result to report once that entry reaches a quorum."""
+    """The result to report once a quorum has accepted the entry."""
     _tried_ballots: dict[bytes, None] = field(default_factory=dict)
     """Ballots under which an owner may have stored the caller's write."""
     _conflicts: int = 0
     _restart: tuple[int, float] = (-1, 0.0)
     """The last phase in which an owner rejected the ballot, and when to abandon that phase."""
     _full: dict[ReplicaOwner, None] = field(default_factory=dict)
-    """Owners that had no memory for the entry being accepted."""
+    """Owners that rejected the entry because they are out of memory."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -112,7 +114,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self.entry = self._from_wire(self.entry)
 
     def hold(self, now: float) -> None:
-        """Hold the front of the queue for `UPDATE_HOLD` seconds after delivering the result."""
+        """Reserve the front of the key's queue for `UPDATE_HOLD` seconds after completing."""
         self._begin_phase()
         self.is_held = True
         self.deadline = self.wake_at = now + UPDATE_HOLD
@@ -135,9 +137,9 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     def _can_reuse_ballot(self, read: ConditionalWrite) -> bool:
         """Return whether this write can skip the prepare phase by reusing the ballot of `read`.
 
-        That requires that the slot is unchanged and nothing has been accepted under the ballot. If
-        the condition fails for the entry that `read` found, a fresh prepare is needed to find the
-        current one.
+        The ballot is reusable if the slot's owners are unchanged and nothing has been accepted
+        under it. If the entry that `read` returned fails the version check, a new prepare phase is
+        needed to fetch the current entry.
         """
         return (
             self.entry is not None
@@ -207,7 +209,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._conflicts += 1
 
     def _is_out_of_memory(self) -> bool:
-        """Return whether the full owners alone prevent a quorum, so that no retry can succeed."""
+        """Return whether so many owners are out of memory that no retry can reach a quorum."""
         votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
         for owner in self._full:
             votes.failed(owner)
@@ -221,7 +223,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._wake_by(at)
 
     def _decide(self, now: float) -> None:
-        """Choose the next step based on the newest entry found, even if it lacks a quorum."""
+        """Choose the next step from the newest entry found, even if only a minority stores it."""
         newest = newest_of(self._found.values())
         version = visible_version_of(newest)
         if self.entry is None:
@@ -239,7 +241,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._accept(entry, version_to_int(self._ballot), now)
 
     def _finish_at_quorum(self, newest: bytes | None, outcome: object, now: float) -> None:
-        """Finish with `outcome` once the newest entry is on a quorum of each replica set."""
+        """Finish with `outcome` once a quorum of each replica set stores the newest entry."""
         votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
         for owner, entry in self._found.items():
             if version_of(entry) == version_of(newest):
@@ -247,7 +249,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         if newest is None or votes.done:
             self.context.finish(self, outcome)
             return
-        # Under its old ballot, the entry could arrive after a write that was decided without it.
+        # Rewrite the entry under the current ballot. Under its old ballot, it could reach a quorum
+        # after a later write that never saw it.
         renewed_entry = renew_entry(newest, self._ballot)
         self._accept(renewed_entry, renewed_entry if outcome is newest else outcome, now)
 
@@ -300,7 +303,7 @@ def conflict(expected: int, found: int) -> ConflictError:
     """Return the error for a version mismatch, where version 0 stands for an absent key."""
     if expected == 0:
         return ConflictError(
-            f"the key already exists, with version {found}; read it", reason="exists", version=found
+            f"the key already exists, with version {found}", reason="exists", version=found
         )
     return ConflictError(
         f"expected the key to have version {expected}, got {found or 'no value'}; read it again",

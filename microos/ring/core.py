@@ -97,13 +97,13 @@ class RingRequestFailed(msgspec.Struct, frozen=True, gc=False):
 
 
 class RingChanged(msgspec.Struct, frozen=True):
-    """The ring has changed in this node's copy of the Raft state."""
+    """A new ring has been applied to this node's copy of the Raft state."""
 
     ring: Ring
 
 
 class LiveMembersChanged(msgspec.Struct, frozen=True):
-    """The members that may respond (those that are alive or suspected), with their boot IDs."""
+    """The current set of reachable (alive or suspected) members, with their boot IDs."""
 
     boots: Mapping[NodeId, BootId]
     in_sync_epochs: Mapping[ReplicaOwner, int] = {}
@@ -141,7 +141,7 @@ class SendRingRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreEffects(msgspec.Struct, frozen=True, gc=False):
-    """What the store's driver must do next."""
+    """The pending effects that the store's driver must carry out."""
 
     requests: tuple[SendRingRequest, ...]
     done: tuple[tuple[int, object], ...]
@@ -190,7 +190,7 @@ class StoreCore:
         self._watchers = ChangeStreamTable()
         self.replica.store.watched = self._watchers
         self.now = now
-        """The time of the current call into the core, in seconds on the node's clock."""
+        """The time of the call that the core is processing, in seconds on the node's clock."""
         self._routes = SlotRouteCache(self)
         self.reads = ReadBatcher(self, self._routes)
         self.writes = WriteBatcher(self, self._routes)
@@ -216,7 +216,7 @@ class StoreCore:
         self._ready_keys: deque[tuple[int, bytes]] = deque()
         """Keys whose next queued operation is ready to start."""
         self._handles: dict[int, int] = {}
-        """Response handles of operations run for other nodes, or 0 if no response is due."""
+        """The response handle of each operation run for another node, or 0 if none is needed."""
         self._deduplicator = CoordinatorDeduplicator()
         self._coordinator_links = CoordinatorLinks()
         self._handovers: dict[int, SlotHandover] = {}
@@ -442,7 +442,8 @@ class StoreCore:
             and queue[0].is_held
             and (is_update or entry is None)
         ):
-            # The front of the queue is reserved for this node's update, so it goes next.
+            # The front of the queue is reserved for the requesting node's update, so this operation
+            # runs next.
             operation.earlier_read = queue[0]
             self._queued[number] = key
             self._operations[number] = operation
@@ -523,7 +524,7 @@ class StoreCore:
         number = self._next_number()
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_RELAYED_MAX:
-            # A duplicate must not take effect after this rejection.
+            # Remember the rejection, so that a duplicate of the request can't succeed later.
             self._deduplicator.end(number, error := coordinator_overloaded_error())
             return self._response_for(error)
         self._handles[number] = handle
@@ -564,7 +565,7 @@ class StoreCore:
     def _watch(
         self, request: WatchKeysRequest | PollKeysRequest, sender: NodeId, now: float, handle: int
     ) -> KeyChangesResponse | None:
-        """Update the sender's change stream, or park a poll until the stream has changes."""
+        """Update the sender's change stream, or defer a long poll until a watched key changes."""
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             code = ReplicaCode.WRONG_BOOT
@@ -587,7 +588,7 @@ class StoreCore:
                 entry = store.get(slot, name, now_ms)
                 if entry is not None:
                     heads.append((name, entry[:HEADER_SIZE]))
-                elif slot in self.replica.synced:  # Otherwise the entry may still arrive.
+                elif slot in self.replica.synced:  # An out-of-sync replica may receive it later.
                     heads.append((name, None))
             response = KeyChangesResponse(
                 ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads)
@@ -672,7 +673,7 @@ class StoreCore:
 
     @property
     def has_results(self) -> bool:
-        """Whether any operation results are waiting to be taken."""
+        """Whether any operation results are waiting to be collected by `take`."""
         return bool(self._done)
 
     # Responses.
@@ -804,7 +805,7 @@ class StoreCore:
             and not (operation.is_held or isinstance(result, MicroosError))
         ):
             self._result(number, result)
-            self._handles[number] = 0  # The caller already has the result.
+            self._handles[number] = 0  # Don't deliver the result a second time.
             operation.hold(self.now)
             return
         self._forget(operation)
@@ -815,7 +816,7 @@ class StoreCore:
         self._begin_next(number)
 
     def _result(self, number: int, result: object) -> None:
-        """Deliver an operation's result to whoever requested it."""
+        """Deliver an operation's result to the local caller, remote node or slot handover."""
         if number in self._handovers:
             self._handovers.pop(number).entry_written(
                 not isinstance(result, MicroosError), self.now
@@ -862,10 +863,10 @@ class StoreCore:
             self._timers.remove(number, armed_at)
 
     def _update_timer(self, operation: RingOperation) -> None:
-        """Bring an operation's timer in line with its `wake_at`."""
+        """Reschedule an operation's timer to match its `wake_at`."""
         number = operation.number
         if self._operations.get(number) is not operation:
-            return  # It has finished, or another operation has taken over its number.
+            return  # The operation has finished, or another one has taken over its number.
         armed_at = self._armed.get(number)
         if armed_at == operation.wake_at:
             return
@@ -878,7 +879,7 @@ class StoreCore:
 
     @property
     def in_flight(self) -> int:
-        """The number of running operations. A hedged read counts twice, once for each path."""
+        """The number of running operations. A read hedged on the slow path counts twice."""
         return len(self._operations) + len(self.reads) + len(self.writes)
 
     @property
@@ -888,13 +889,13 @@ class StoreCore:
 
     @property
     def under_replicated(self) -> int:
-        """The number of slots in the ring that may lack a replica. At 0, any one node may fail."""
+        """The number of slots that may lack a replica. If 0, any single node can fail safely."""
         if self._under_replicated is None:
             self._under_replicated = self.ring.under_replicated(self._in_sync_epochs)
         return self._under_replicated
 
     def report(self) -> tuple[Revision, dict[int, None]]:
-        """Return the ring revision and the joint slots for which this next owner is in sync."""
+        """Return the ring revision and the migrating slots that this node is ready to own."""
         return self.ring.revision, self.replica.ready
 
     def check(self) -> None:

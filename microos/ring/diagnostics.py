@@ -18,20 +18,20 @@ class RingEpochProposed(msgspec.Struct, frozen=True):
     changed: int
     """The number of slots whose replica sets changed."""
     joint: int
-    """The number of slots that are now joint."""
+    """The number of slots that now have both a current and a next replica set."""
 
 
 class SlotsSettled(msgspec.Struct, frozen=True):
-    """Some joint slots have promoted their next replica set to current."""
+    """Some slots have finished migrating: their next replica set has become the current one."""
 
     revision: Revision
     count: int
     joint: int
-    """The number of slots that are still joint."""
+    """The number of slots that are still migrating."""
 
 
 class ReplicasLost(msgspec.Struct, frozen=True):
-    """These slots lost so many owners that writes held only by those owners can't be recovered."""
+    """So many owners of these slots were decommissioned that some writes may have been lost."""
 
     _logged_as = ("error", "replicas_lost")
 
@@ -44,7 +44,7 @@ class ReplicasLost(msgspec.Struct, frozen=True):
 
 
 class OwnersDecommissioned(msgspec.Struct, frozen=True):
-    """These owners were proven permanently dead, or an operator removed them by force."""
+    """These owners were confirmed to be permanently dead, or were force-removed by an operator."""
 
     _logged_as = ("warning", "owners_decommissioned")
 
@@ -69,7 +69,7 @@ class RingResumed(msgspec.Struct, frozen=True):
 
 
 class RingRemovalsHeld(msgspec.Struct, frozen=True):
-    """So many members are dead that removing any of them requires an operator."""
+    """Automatic removal of dead members is suspended because too many have failed at once."""
 
     _logged_as = ("warning", "removals_held")
 

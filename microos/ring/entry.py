@@ -104,7 +104,7 @@ def visible_version_of(entry: bytes | None) -> bytes:
 
 
 def renew_entry(entry: bytes, ballot: bytes) -> bytes:
-    """Return the entry under a new ballot, keeping its original version in front of the value."""
+    """Return the entry rewritten under a new ballot, prefixing its value with the old version."""
     flags = bytes((entry[FLAGS_OFFSET] | CONDITIONAL | RENEWED,))
     value = (
         entry[HEADER_SIZE:]
@@ -121,7 +121,10 @@ def renew_entry(entry: bytes, ballot: bytes) -> bytes:
 
 
 def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
-    """Return `entry` with `ballot` as its version, inheriting the expiry of `before` if flagged."""
+    """Return `entry` with `ballot` as its version.
+
+    If the `KEEPS_EXPIRY` flag is set, the result inherits the expiry of `before`.
+    """
     expiry, flags = entry[VERSION_SIZE:FLAGS_OFFSET], entry[FLAGS_OFFSET]
     if flags & KEEPS_EXPIRY and before is not None:
         expiry = before[VERSION_SIZE:FLAGS_OFFSET]

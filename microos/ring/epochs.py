@@ -87,7 +87,7 @@ class RingState(msgspec.Struct, frozen=True):
     """The immutable ring state that Raft replicates."""
 
     revision: Revision = Revision(0)
-    """The revision of the last effective command, or 0 if there hasn't been one."""
+    """The revision of the last command that changed the state, or 0 if none has."""
     number: int = 0
     """The latest ring epoch, or 0 before the first."""
     members: tuple[RingMember, ...] = ()
@@ -95,14 +95,14 @@ class RingState(msgspec.Struct, frozen=True):
     current: tuple[ReplicaSet, ...] = _NO_REPLICA_SETS
     """Each slot's current replica set, which is empty before the first epoch."""
     next: tuple[ReplicaSet, ...] = _NO_REPLICA_SETS
-    """Each slot's next replica set, which is empty if the slot is settled."""
+    """Each slot's next replica set, which is empty unless the slot is migrating."""
     positions: tuple[Revision, ...] = _NO_POSITIONS
     """For each slot, the revision of the command that last changed it."""
     decommissioned: Mapping[ReplicaOwner, DecommissionReason] = msgspec.field(default_factory=dict)
     """Owners that are permanently dead but still appear in a replica set, in sorted order."""
     newest: Mapping[NodeId, tuple[Incarnation, BootId]] = msgspec.field(default_factory=dict)
-    """The newest known boot of each member and owner, sorted by node ID. This stops a proposer with
-    stale information from decommissioning that boot by proposing an older one.
+    """The newest known boot of each member and owner, sorted by node ID. It prevents a proposer
+    with stale membership data from decommissioning a running process by proposing its predecessor.
     """
     paused: str = ""
     """The reason why ring changes are paused, or an empty string if they aren't."""
@@ -170,9 +170,9 @@ class ProposeRingEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Start the next ring epoch."""
 
     number: int
-    """Must be the latest epoch plus one, so that only one of two concurrent proposals succeeds."""
+    """The new epoch number. It must follow the latest one, so concurrent proposals conflict."""
     members: tuple[RingMember, ...]
-    """At least one member, sorted by node ID and without duplicates."""
+    """The new epoch's members: at least one, sorted by node ID and without duplicates."""
     decommissioned: tuple[ReplicaOwner, ...] = ()
     """Owners that have left, or whose node has restarted without rejoining the ring."""
     digest: int = 0
@@ -180,10 +180,12 @@ class ProposeRingEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class SettleSlots(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Promote the next replica set of these slots, unless they have changed since `seen`."""
+    """Make the next replica set of these slots current, unless they changed after `seen`."""
 
     slots: bytes
-    """A bit set. Slots that aren't joint or have changed since `seen` are skipped."""
+    """The slots to settle, as a bit set. Slots that aren't joint or changed after `seen` are
+    skipped.
+    """
     seen: Revision
     """The ring revision that the proposer based its decision on."""
     lossy: bytes = b""
@@ -197,14 +199,14 @@ class DecommissionOwners(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class PauseRing(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Reject proposals until the ring is resumed."""
+    """Reject all ring epoch proposals until the ring is resumed."""
 
     reason: str
-    """Between 1 and `limits.LABEL_LENGTH` characters."""
+    """The reason for pausing, between 1 and `limits.LABEL_LENGTH` characters long."""
 
 
 class ResumeRing(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Allow proposals again."""
+    """Accept ring epoch proposals again after a pause."""
 
 
 RingCommand = ProposeRingEpoch | SettleSlots | DecommissionOwners | PauseRing | ResumeRing
@@ -237,7 +239,7 @@ class RingTransition(msgspec.Struct, frozen=True):
     """The new state, result and diagnostic events that a command produced."""
 
     state: RingState
-    """The same object as before if the command had no effect."""
+    """The resulting state, which is the original object if the command had no effect."""
     result: RingCommandResult | RingCommandRejected
     diagnostics: tuple[RingDiagnostic, ...] = ()
 
@@ -287,7 +289,7 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
         return RingCommandRejected(
             "ConflictError",
             "version",
-            f"the next ring epoch is {state.number + 1}, not {command.number}; read the ring again",
+            f"expected ring epoch {state.number + 1}, got {command.number}; read the ring again",
         )
     if state.paused:
         return _stale(f"the ring is paused ({state.paused})")
@@ -454,7 +456,7 @@ def _with_replica_sets(
     changed: Mapping[int, None],
     decommissioned: Mapping[ReplicaOwner, DecommissionReason],
 ) -> RingState:
-    """Return the state with new replica sets, pruning the records of former owners and nodes."""
+    """Return the state with new replica sets, pruning records of former owners and members."""
     owners = _owners(current, next)
     newest = dict(state.newest)
     newest.update({m.node_id: (m.incarnation, m.boot) for m in state.members})
@@ -578,7 +580,7 @@ def decode_state(data: bytes) -> RingState:
 
 def _unpack_replica_sets(data: bytes, owners: tuple[ReplicaOwner, ...]) -> tuple[ReplicaSet, ...]:
     if len(data) != SLOTS * _REPLICA_SET.size:
-        raise IndexError(f"{len(data)} bytes of replica sets")
+        raise IndexError(f"the replica set table has an invalid length ({len(data)} bytes)")
     replica_sets: dict[tuple[int, ...], ReplicaSet] = {}
     for indexes in _REPLICA_SET.iter_unpack(data):
         if indexes not in replica_sets:

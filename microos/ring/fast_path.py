@@ -66,10 +66,10 @@ grows if responses are typically slow.
 """
 
 LATE_FACTOR = 3.0
-"""A response counts as late after this multiple of the average latency."""
+"""A response is considered overdue after this multiple of the average latency."""
 
 LATENCY_MAX = 0.3
-"""The cap, in seconds, on the samples that make up the average latency."""
+"""The upper bound, in seconds, on each sample in the average latency."""
 
 
 class FastPathContext(RingOperationContext, Protocol):
@@ -90,10 +90,10 @@ class FastPathContext(RingOperationContext, Protocol):
 
 
 class SlotRoute(msgspec.Struct, frozen=True, gc=False):
-    """The owners of a settled slot, as seen from this node."""
+    """The owners to contact for a slot that isn't migrating, as seen from this node."""
 
     is_owner: bool
-    """Whether this node is an owner."""
+    """Whether this node is one of the slot's owners."""
     others: tuple[ReplicaOwner, ...]
     """The other owners that are up."""
     near: tuple[ReplicaOwner, ...]
@@ -102,7 +102,9 @@ class SlotRoute(msgspec.Struct, frozen=True, gc=False):
     """The number of other owners needed for a quorum, after counting any local replica."""
 
     def readable(self, count: int) -> tuple[ReplicaOwner, ...]:
-        """Return the candidates for `count` reads, preferring nearby owners if there are enough."""
+        """Return the owners to read from, only those in this region if there are `count` of
+        them.
+        """
         return self.near if count <= len(self.near) else self.others
 
 
@@ -114,7 +116,7 @@ class SlotRouteCache:
         self._known: dict[int, SlotRoute | None] = {}
 
     def for_slot(self, slot: int) -> SlotRoute | None:
-        """Return the route, or None if the slot is not settled."""
+        """Return the slot's route, or None if the slot is migrating or has no owners yet."""
         try:
             return self._known[slot]
         except KeyError:
@@ -147,14 +149,14 @@ class InFlightBatch(msgspec.Struct, eq=False):
 
     batcher: FastPathBatcher[Any]
     numbers: list[int]
-    """The operations in the request, in order. Cleared when the response arrives."""
+    """The numbers of the batched operations, in order. Cleared when the response arrives."""
     clocks: list[int]
-    """The writes waiting for the owner's clock. Cleared when the response arrives."""
+    """The writes that need the owner's clock to choose a version. Cleared on response."""
     revision: int
     """The ring revision that the request is based on."""
     sent: float
     late_at: float
-    """When operations that are still waiting fall back to the slow path."""
+    """The time at which unfinished operations fall back to the slow path."""
 
     @property
     def is_complete(self) -> bool:
@@ -178,9 +180,9 @@ class UnsentBatch(msgspec.Struct, gc=False):
 
     numbers: list[int]
     items: list[Any]
-    """One item per operation number."""
+    """The request item for each operation in `numbers`."""
     clocks: list[int]
-    """The writes waiting for the owner's clock."""
+    """The numbers of the writes that need the owner's clock to choose a version."""
 
 
 class FastPathBatcher(Generic[W]):
@@ -200,10 +202,10 @@ class FastPathBatcher(Generic[W]):
         self._waiting: dict[int, W] = {}
         """Unfinished operations on the fast path, by number."""
         self._next_batches: dict[tuple[ReplicaOwner, bool], UnsentBatch] = {}
-        """Keyed by owner and by whether the batch requests full entries."""
+        """Unsent batches, keyed by owner and by whether they request full entries."""
         self._revision = 0
         """The ring revision when the first unsent batch was created. Responses for slots that have
-        changed since then don't count.
+        changed since then don't count toward a quorum.
         """
         self._batches: deque[InFlightBatch] = deque()
         """Requests that haven't timed out yet, oldest first."""
@@ -257,13 +259,13 @@ class FastPathBatcher(Generic[W]):
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
-        """Handle the response to a request made at `revision`. It is None on failure."""
+        """Handle the response to a request sent at `revision`, or None if the request failed."""
         raise NotImplementedError
 
     def clock_received(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
-        """Count an owner's clock toward these writes. `response` is None if the request failed."""
+        """Record that an owner reported its clock for these writes, or failed to (None)."""
         raise NotImplementedError
 
     def _overdue(self, now: float) -> Iterator[InFlightBatch]:
@@ -368,8 +370,9 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     ) -> None:
         """Handle one owner's response, completing the reads on which all queried owners agree.
 
-        Each of those owners held that version at some point during the read, so it has reached a
-        quorum, unless the slot has changed since the request was made.
+        Each of those owners stored the agreed version at some point during the read, so that
+        version has reached a quorum, unless the slot's owners have changed since the request was
+        sent.
         """
         context, waiting, now_ms = self._context, self._waiting, int(now * 1000.0)
         store, positions = context.replica.store, context.replica.ring.positions
@@ -412,7 +415,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         )
 
     def wake(self, now: float) -> None:
-        """Hedge each late read on the slow path. Whichever path finishes first wins."""
+        """Also start each overdue read on the slow path, and use whichever result arrives first."""
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:
@@ -425,13 +428,13 @@ class FastPathWrite(msgspec.Struct, gc=False):
     slot: int
     name: bytes
     entry: bytes
-    """The entry in wire format. It has no version until enough clocks have been received."""
+    """The entry in wire format. Its version is assigned once enough owners report their clocks."""
     since: int
     """When the TTL in `entry` was measured, in milliseconds."""
     deadline: float
     consistency_one: bool
     needed: int
-    """The number of clocks still needed or, once there is a version, of acknowledgments."""
+    """The number of responses still needed: first clock readings, then acknowledgments."""
     pending: int
     """The number of owners that haven't responded yet."""
 
@@ -459,13 +462,13 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         """Start a write, or return False if it needs the slow path.
 
         Args:
-            entry: A wire-format entry without a version, whose TTL starts now.
+            entry: A wire-format entry without a version. Its TTL is measured from the current time.
         """
         context, route = self._context, self._routes.for_slot(slot)
         if route is None or deadline < context.now + self.response_timeout:
             return False
         if route.is_owner and slot not in context.replica.synced:
-            return False  # This node's clock may be behind acknowledged versions.
+            return False  # The local clock may lag behind already acknowledged versions.
         needed = _acks_needed(route, consistency_one)
         if needed > len(route.others):
             return False
@@ -485,8 +488,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
         waiting, positions = self._waiting, self._context.replica.ring.positions
-        # An owner's clock may be behind acknowledged versions if it has a different ring or a
-        # replica that is not in sync.
+        # An owner's clock may lag behind already acknowledged versions if the owner is on a
+        # different ring revision or one of its replicas is out of sync.
         counts = (
             isinstance(response, MultiWriteResponse)
             and response.code == ReplicaCode.OK
@@ -554,10 +557,10 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
     ) -> None:
-        """Count one owner's acknowledgments, completing the writes that have enough.
+        """Count one owner's acknowledgments, and complete the writes that are fully acknowledged.
 
-        An owner that has a newer version counts too, because that version must come from a
-        concurrent write.
+        An owner that already stores a newer version also counts as an acknowledgment, because that
+        version must come from a concurrent write.
         """
         waiting, positions = self._waiting, self._context.replica.ring.positions
         codes = b""
@@ -597,7 +600,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         self._context.start(put)
 
     def wake(self, now: float) -> None:
-        """Move all late writes to the slow path."""
+        """Move all overdue writes to the slow path."""
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:

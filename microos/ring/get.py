@@ -28,7 +28,7 @@ from microos.ring.quorum import QuorumTracker, quorum_size
 from microos.ring.ring import ReplicaOwner, ReplicaSets
 
 UNDECIDED = object()
-"""The result of a read that can only be resolved by a Paxos round."""
+"""A sentinel result indicating that the read must be resolved by a Paxos round."""
 
 
 HEDGE_DELAY = 0.05
@@ -54,7 +54,7 @@ class GetOperation(RingOperation, eq=False):
     """The entry that read repair is writing to a quorum."""
     _yields: int = 0
     _full: dict[ReplicaOwner, None] = field(default_factory=dict)
-    """Owners that had no memory for the repair."""
+    """Owners that rejected the read repair because they are out of memory."""
 
     def _begin(self, now: float) -> None:
         self._found.clear()
@@ -120,14 +120,14 @@ class GetOperation(RingOperation, eq=False):
             self._send_to_rest(now)
 
     def _send_to_rest(self, now: float) -> None:
-        """Query the remaining owners or, if there are none, retry those that weren't in sync."""
+        """Query the remaining owners or, if none remain, retry the out-of-sync ones."""
         rest, self._rest = (
             (self._rest[:1], self._rest[1:]) if self.consistency_one else (self._rest, [])
         )
         if rest:
             self._send_to_all(rest)
         elif self._outstanding or self._to_retry:
-            pass  # They may still respond.
+            pass  # Wait for the outstanding requests and retries.
         elif self.consistency_one and self._found:
             self._decide(now)
         elif self._partial:
@@ -146,7 +146,7 @@ class GetOperation(RingOperation, eq=False):
             self._send_to_rest(now)
 
     def _is_possible(self) -> bool:
-        """Return whether a quorum is possible, assuming that filling replicas get into sync."""
+        """Return whether a quorum is still possible, assuming out-of-sync replicas catch up."""
         if self._repairing is not None:
             return self.votes.possible
         votes = QuorumTracker(self._replica_sets)
@@ -169,10 +169,10 @@ class GetOperation(RingOperation, eq=False):
             self._fail(now)
 
     def _decide(self, now: float) -> None:
-        """Return the newest entry if a quorum has it, and otherwise start read repair.
+        """Return the newest entry if a quorum stores it, and otherwise start read repair.
 
-        Entries found only on replicas that are not in sync are ignored, because they may have been
-        deleted long ago.
+        Entries found only on out-of-sync replicas are ignored, because they may have been deleted
+        long ago.
         """
         responses = self._found.items()
         newest = newest_of(
@@ -205,8 +205,8 @@ class GetOperation(RingOperation, eq=False):
         if response.code & ReplicaCode.REJECTED:
             self._yield(now)
         elif response.code & ReplicaCode.NEWER_VERSION and is_conditional(entry):
-            # The newer write may have been decided without this entry, in which case the entry
-            # never took effect.
+            # The newer write may have been decided without seeing the entry being repaired, in
+            # which case that entry never took effect.
             self._yield(now)
         elif response.code & ReplicaCode.TOO_OLD:
             # Only a Paxos round can tell whether the value has been deleted since it was read.
@@ -219,9 +219,11 @@ class GetOperation(RingOperation, eq=False):
                 self.context.finish(self, entry)
 
     def _on_owner_full(self, owner: ReplicaOwner, now: float) -> None:
-        """Continue without a full owner, or reread from the full owners if they form a quorum.
+        """Handle an owner that rejected a read repair because it is out of memory.
 
-        A write that only a minority had room for must not make the previous value unreadable.
+        If such owners form a quorum, restart the read on them; otherwise continue without this
+        owner. A write that fit on only a minority of owners must not make the previous value
+        unreadable.
         """
         is_new, self._full[owner] = owner not in self._full, None
         votes = QuorumTracker(self._replica_sets)
@@ -242,9 +244,9 @@ class GetOperation(RingOperation, eq=False):
     def _yield(self, now: float) -> None:
         """Back off while a conditional write is in progress, then read again.
 
-        That write may never finish, for example because its coordinator has died, and then only a
-        higher ballot can decide the value. But if every reader started a ballot immediately, the
-        readers and the writer would keep preempting each other.
+        That write may never finish, for example because its coordinator has died, in which case
+        only a higher ballot can decide the value. Readers don't start a ballot immediately, because
+        they would livelock with the writer by repeatedly preempting it.
         """
         if self._yields == YIELDS_MAX:
             self.context.finish(self, UNDECIDED)
@@ -256,7 +258,9 @@ class GetOperation(RingOperation, eq=False):
 
 
 def _joint_quorum(order: list[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
-    """Return a quorum of each replica set, preferring owners in both and then following `order`."""
+    """Choose a quorum of each replica set, preferring shared owners, then those early in
+    `order`.
+    """
     ordered = sorted(
         order, key=lambda owner: -sum(owner in replica_set for replica_set in replica_sets)
     )

@@ -23,7 +23,7 @@ from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner
 
 ANY_VERSION = b""
-"""A wildcard for the version to be confirmed, used when a single response suffices."""
+"""A wildcard that matches any version, used when a single owner's response is sufficient."""
 
 
 class GetManyOperation(RingOperation, eq=False, kw_only=True):
@@ -37,8 +37,8 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
     _assignments: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
-    """For each owner, the indexes of the keys that it must return in full, and of those that it
-    only confirms.
+    """For each owner, the indexes of the keys to fetch in full, and the indexes of the keys whose
+    version it only needs to confirm.
     """
     _heads: dict[int, bytes] = field(default_factory=dict)
     """The first version reported for each key that has no local replica, by index."""
@@ -109,7 +109,8 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         """Record the results for the keys whose replicas agree.
 
         Args:
-            received: The heads that one owner reported, each empty if its replica can't vote.
+            received: The version and flags that one owner reported for each key. An item is empty
+                if the owner's replica can't count toward a quorum.
         """
         names, heads, entries, results = self.names, self._heads, self._entries, self._results
         positions, revision = self.context.ring.positions, self.revision
@@ -138,7 +139,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         self._end_if_complete()
 
     def _on_wake(self, now: float) -> None:
-        """Stop waiting for a slow owner, because the caller can reread the rest elsewhere."""
+        """Stop waiting for a slow owner. The caller rereads the undecided keys individually."""
         self.context.finish(self, self._results)
 
     def _end_if_complete(self) -> None:

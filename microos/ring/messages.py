@@ -63,7 +63,7 @@ _U64 = Annotated[int, msgspec.Meta(ge=0)]
 _Stamp = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 RequestId = tuple[_Node, _U64, _U64]
-"""The originating node's ID, its boot ID, and its number for the operation."""
+"""A unique request ID: the originating node's ID, its boot ID and its operation number."""
 
 
 class ReplicaCode:
@@ -71,11 +71,11 @@ class ReplicaCode:
 
     OK = 0
     NEWER_SLOT = 1
-    """The slot has changed since the request's ring revision."""
+    """The slot's owners have changed since the ring revision given in the request."""
     BEHIND = 2
     """The receiver's ring is older than the sender's."""
     UNSYNCED = 4
-    """The receiver's replica is not in sync yet and can't vote."""
+    """The receiver's replica is not in sync yet, so it doesn't count toward a quorum."""
     NEWER_VERSION = 8
     """The receiver has a newer entry, whose header is included in the response."""
     REJECTED = 16
@@ -83,15 +83,15 @@ class ReplicaCode:
     WRONG_BOOT = 32
     """The process that the request was addressed to is no longer running."""
     FULL = 64
-    """The receiver has no memory for the entry."""
+    """The receiver is out of memory and didn't store the entry."""
     TOO_OLD = 128
-    """The key has no entry and the version is not above the GC watermark, so the value may have
-    been deleted.
+    """The key has no entry and the written version is at or below the GC watermark, so the write
+    could resurrect a deleted value.
     """
     LATE = 256
-    """The request arrived too late for its TTLs to be trusted and was ignored (`transit.py`). In a
-    `CoordinateResponse`, it means that the outcome isn't known yet. In both cases the sender treats
-    the request as lost.
+    """The request was ignored because it was delayed too long for its TTLs to be accurate
+    (`transit.py`). In a `CoordinateResponse`, this flag means that the outcome isn't known yet. In
+    both cases the sender treats the request as lost.
     """
 
 
@@ -171,7 +171,7 @@ class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=Fa
     slot: _Slot
     name: _Name
     entry: _Entry | None
-    """The entry to write, or None to only read. The coordinator assigns its version."""
+    """The entry to write, or None for a read. The coordinator assigns the entry's version."""
     condition: _Version
     """The version that the key must have, or all zeros if it must be absent."""
     budget_ms: _U64
@@ -181,7 +181,7 @@ class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=Fa
     goes to the front of the key's queue.
     """
     id: RequestId | None = None
-    """Lets the coordinator recognize duplicates (`relay.py`)."""
+    """A unique ID that lets the coordinator deduplicate retries (`relay.py`)."""
 
 
 class ForwardToCoordinator(RingRequest, frozen=True, array_like=True, tag=18, gc=False):
@@ -195,19 +195,19 @@ class MultiReadRequest(RingRequest, frozen=True, array_like=True, tag=13):
         msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX),
     ]
     entries: _U64 = 0
-    """How many of the leading names to return full entries for."""
+    """The number of keys, from the start of `names`, to return full entries for."""
 
 
 class MultiWriteRequest(RingRequest, frozen=True, array_like=True, tag=14):
     entries: Annotated[
         tuple[tuple[_Slot, _Name, _Entry], ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)
     ]
-    """May be empty, in which case the request only fetches the owner's clock."""
+    """The entries to store. If empty, the request only fetches the owner's clock."""
 
 
 class ScanKeysRequest(RingRequest, frozen=True, array_like=True, tag=15, gc=False):
     prefix: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
-    """An empty prefix matches the keys of all buckets."""
+    """The key prefix to match. An empty prefix matches the keys of all buckets."""
     after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
 
 
@@ -269,7 +269,7 @@ class ReplicaResponse(RingResponse, frozen=True, array_like=True, tag=1, gc=Fals
 
 
 class CompareDigestsResponse(RingResponse, frozen=True, array_like=True, tag=2):
-    """The result of a digest comparison, for the slots whose position both nodes agree on."""
+    """The result of a digest comparison, covering the slots whose owners both nodes agree on."""
 
     equal: tuple[_Slot, ...] = ()
     different: tuple[_Slot, ...] = ()
@@ -308,13 +308,13 @@ class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=F
 
 
 class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):
-    """One head (version and flags) for each requested name, in request order."""
+    """The version and flags (the "head") of each requested key, in request order."""
 
     heads: Annotated[
         tuple[Annotated[bytes, msgspec.Meta(max_length=HEAD_SIZE)], ...],
         msgspec.Meta(max_length=limits.KV_BATCH_MAX),
     ]
-    """A head is empty if the responder's replica can't vote for that slot."""
+    """A head is empty if the responder's replica of that slot can't count toward a quorum."""
     entries: Annotated[tuple[_Entry | None, ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)] = ()
     """As many of the requested entries as fit in a page."""
 
@@ -330,7 +330,7 @@ class MultiWriteResponse(RingResponse, frozen=True, array_like=True, tag=9, gc=F
 
 
 class ScanKeysResponse(RingResponse, frozen=True, array_like=True, tag=10):
-    """A page of the names that match a scan."""
+    """A page of the key names that match a scan's prefix."""
 
     names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)]
     partial: Annotated[bytes, msgspec.Meta(max_length=limits.RING_SLOTS // 8)]
@@ -342,7 +342,7 @@ class ScanKeysResponse(RingResponse, frozen=True, array_like=True, tag=10):
 
 
 class KeyChangesResponse(RingResponse, frozen=True, array_like=True, tag=11):
-    """The changes reported by a poll. Without heads, it also acknowledges a `WatchKeysRequest`."""
+    """The key changes reported by a poll, or an empty acknowledgment of a `WatchKeysRequest`."""
 
     heads: Annotated[
         tuple[tuple[_Name, _Head | None], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)
@@ -364,7 +364,7 @@ AnyRingResponse = (
 
 
 class RingResponseBatch(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Responses to as many of a batch's leading requests as fit in a page, in order."""
+    """The responses to a request batch, in order, truncated to fit in one page."""
 
     responses: Annotated[
         tuple[ReplicaResponse, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
@@ -409,7 +409,7 @@ VERSION_CHECKS: dict[type, Callable[[Any], None]] = {
 
 
 def _with_version_check(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]:
-    """Wrap a decoder so that it raises `RemoteProtocolError` for impossible versions."""
+    """Wrap a decoder to raise `RemoteProtocolError` for versions ahead of the sender's clock."""
 
     def decode_and_check(data: bytes | memoryview) -> T:
         message = decode(data)

@@ -34,7 +34,7 @@ RETRY_BACKOFF = Backoff(0.02, 0.5)
 OWNERS_FULL = "some of the key's owners are out of memory (delete other keys, or raise kv.memory)"
 
 NO_VOTES = QuorumTracker(())
-"""A placeholder tally that ignores all owners, used while an operation is backing off."""
+"""A placeholder quorum tracker that ignores all owners, used while an operation is backing off."""
 
 
 class RingOperationContext(Protocol):
@@ -63,7 +63,7 @@ class RingOperationContext(Protocol):
         """Complete an operation with a result or an error."""
 
     def is_up(self, owner: ReplicaOwner) -> bool:
-        """Return whether the membership protocol considers the process able to respond."""
+        """Return whether the membership protocol considers the owner's process reachable."""
 
     def has_restarted(self, owner: ReplicaOwner) -> bool:
         """Return whether the owner's node has restarted, which the next ring will reflect."""
@@ -96,7 +96,7 @@ class RingOperation(msgspec.Struct, eq=False):
     """Whether a single owner's response suffices."""
     wake_at: float = 0.0
     generation: int = 0
-    """A counter of phases. Responses to requests from earlier phases are ignored."""
+    """Incremented for each new phase, so that responses from earlier phases can be ignored."""
     revision: int = 0
     """The ring revision that the current attempt is based on."""
     awaited_revision: int = 0
@@ -123,7 +123,7 @@ class RingOperation(msgspec.Struct, eq=False):
         self.awaited_revision = 0
         self.wake_at = self.deadline
         if self.revision == 0:
-            # Keys have no owners until the first ring epoch, which is imminent.
+            # Keys have no owners until the first ring epoch is committed, so wait for it.
             self.awaited_revision = 1
         else:
             self._begin(now)
@@ -189,7 +189,7 @@ class RingOperation(msgspec.Struct, eq=False):
             self._give_up(now)
 
     def _give_up(self, now: float) -> None:
-        """Fail, unless the slot's owners have changed or are about to."""
+        """Fail the operation, or restart it if the slot's owners have changed or are about to."""
         ring = self.context.ring
         if ring.positions[self.slot] > self.revision:
             self.begin(now)
@@ -221,7 +221,7 @@ class RingOperation(msgspec.Struct, eq=False):
         self._to_retry.clear()
 
     def _send_to_all(self, owners: Sequence[ReplicaOwner]) -> None:
-        """Send to each owner in turn, stopping if a synchronous response ends the phase."""
+        """Send the request to each owner, stopping if a synchronous response ends the phase."""
         generation = self.generation
         for owner in owners:
             if self.generation == generation:
@@ -248,7 +248,7 @@ class RingOperation(msgspec.Struct, eq=False):
         self.wake_at = min(self.wake_at, time)
 
     def _start_votes(self, replica_sets: ReplicaSets) -> tuple[ReplicaOwner, ...]:
-        """Start a new tally and return the owners that are up, with this node last."""
+        """Start a new quorum count and return the live owners, with this node last."""
         votes = self.votes = QuorumTracker(replica_sets)
         context, up = self.context, []
         for owner in votes.owners:
@@ -292,7 +292,7 @@ class RingOperation(msgspec.Struct, eq=False):
         )
         details = f" ({missing})" if missing else ""
         return NoQuorumError(
-            f"no majority of the {len(owners)} owners of slot {self.slot} has responded{details}; "
+            f"could not reach a majority of the {len(owners)} owners of slot {self.slot}{details}; "
             f"{advice}",
             reason="replicas",
         )
@@ -302,11 +302,11 @@ def owners_full_error(entry: bytes) -> MicroosError:
     """Return the error for a write that no owner stored because all were out of memory."""
     if is_tombstone(entry):
         return OverloadedError(
-            "the owners of the key have no memory for its tombstone (kv.memory); wait until all "
-            "of them are up, or raise kv.memory",
+            "cannot record the deletion because the key's owners are out of memory; wait until "
+            "all of them are up, or raise kv.memory",
         )
     return LimitError(
-        "the owners of the key have no memory for the value (kv.memory); delete other keys, or "
+        "cannot store the value because the key's owners are out of memory; delete other keys, or "
         "raise kv.memory",
         reason="quota",
     )

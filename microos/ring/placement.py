@@ -49,14 +49,14 @@ _CAP = Fraction(CAP_PERCENT, 100)
 K = TypeVar("K")
 
 TopologyPath = tuple[str, ...]
-"""`(region,)`, `(region, zone)` or `(region, zone, node)`."""
+"""A path in the topology tree: `(region,)`, `(region, zone)` or `(region, zone, node)`."""
 
 PlacementTable = tuple[tuple[int, ...], ...]
 """For each slot, its owners in order of preference, as indexes into the sorted member list."""
 
 _NAMES = tuple(slot.to_bytes(4, "little") for slot in range(SLOTS))
 _ORDER = tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_NAMES[slot], SEED), slot)))
-"""The order in which slots are filled."""
+"""The pseudorandom order in which slots are assigned their owners."""
 
 
 class PlacementCache:
@@ -68,7 +68,7 @@ class PlacementCache:
     def __init__(self) -> None:
         self._scores: dict[tuple[NodeId, int], tuple[int, ...]] = {}
         self.last: tuple[object, PlacementTable] = None, ()
-        """The most recent table, preceded by the arguments that produced it."""
+        """The arguments and result of the most recent placement computation."""
 
     def scores_for(self, members: Sequence[RingMember]) -> list[tuple[int, ...]]:
         """Return 1,024 scores for each member, and evict the cached scores of all other nodes.
@@ -136,7 +136,7 @@ def placement_table(
     candidates = [sorted(indexes, key=slot.__getitem__, reverse=True) for slot in of_slot]
 
     for rank in range(replicas):
-        # Every replica assigned at rank 0 is a primary, so both caps apply.
+        # Replicas at rank 0 are primaries, so both the primary cap and the replica cap apply.
         cap = [min(caps) for caps in zip(replicas_cap, primaries_cap, strict=True)]
         cap = replicas_cap if rank else cap
         for slot in _ORDER:

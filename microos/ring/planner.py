@@ -7,26 +7,27 @@
 Membership changes are debounced, so that nodes which start together share one epoch: the planner
 proposes one second after the last change, and at most two seconds after the first. Suspected
 members are neither added nor removed. A dead member is replaced after a delay that grows as the
-leader's own health score worsens, and an unhealthy leader replaces nobody. A member that has left,
-restarted or withdrawn from the ring is replaced immediately.
+leader's own health score worsens, and an unhealthy leader doesn't replace dead members at all. A
+member that has left, restarted or withdrawn from the ring is replaced immediately.
 
 A process whose predecessor crashed is put on probation, and joins the ring only after it has stayed
 up for a period that doubles with each crash. Otherwise, the successive processes of a crash loop
-would soon make up the majority of some replica sets. This affects only nodes without a data
+would soon make up the majority of some replica sets. Probation affects only nodes without a data
 directory, because the others keep their ID and simply replace their previous process in the ring. A
-ring that is one member short of three replicas admits one such process immediately, since it is a
-minority in every replica set.
+ring with only two members admits one such process immediately, since it would be a minority in
+every replica set.
 
 At most a minority of the members may be removed as dead per minute. Without that limit, a small
 partition that happens to contain most of the voters could rebuild the ring around itself. When the
-limit is exceeded, the ring pauses until no member is dead. After a minute it also resumes if only a
-minority is dead, because a node without a data directory never returns under its old ID.
+limit is exceeded, ring changes are paused until all dead members have returned. They also resume
+after a minute if only a minority is dead, because a node without a data directory never returns
+under its old ID.
 
-A slot settles once all live owners in its next replica set have reported being in sync, provided
-that they form a quorum. The planner doesn't wait for an owner that has run out of memory, whose
-replica can't vote until it has been filled. A report counts only for slots whose current position
-its sender had seen. It is safe for the sender's ring to be newer than this node's, because
-`SettleSlots` carries the revision that this node has seen.
+A slot settles (completes its migration) once all live owners in its next replica set have reported
+being in sync, provided that they form a quorum. The planner doesn't wait for an owner that has run
+out of memory; that owner's replica doesn't count toward quorums until it has been filled. A report
+applies only to slots whose latest change its sender had seen. It is safe for the sender's ring to
+be newer than this node's, because `SettleSlots` carries the revision that this node has seen.
 
 Only one command is in flight at a time, and the driver sends `RingCommandFinished` when it
 completes. A new leader starts with a fresh planner.
@@ -60,13 +61,15 @@ from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
 from microos.settings import RingSettings
 
 SETTLE_INTERVAL = 0.25
-"""Minimum seconds between searches for slots to settle, and the delay after a failed command."""
+"""Minimum seconds between checks for completed slot migrations. Also used as the retry delay after
+a failed command.
+"""
 
 REPORTS_MAX = 4 * limits.RING_MEMBERS_MAX
 """The maximum number of stored reports, allowing for former members and for restarts."""
 
 REMOVAL_WINDOW = 60.0
-"""The window, in seconds, within which at most a minority of members is removed as dead."""
+"""The sliding window, in seconds, in which at most a minority of members may be removed as dead."""
 
 SCORE_MAX = 4
 """A leader whose health score is this high or higher doesn't remove dead members."""
@@ -75,11 +78,11 @@ PROBATION = Backoff(30.0, 16 * 60.0)
 """How long a replacement process must stay up after a crash before it may own keys."""
 
 PAUSE_REASON = "removals"
-"""The pause reason that the planner uses. It never lifts a pause with a different reason."""
+"""The pause reason that the planner uses. It never resumes a ring paused for another reason."""
 
 
 class RingMemberView(msgspec.Struct, frozen=True):
-    """What gossip reports about a node, as far as the ring is concerned."""
+    """The gossiped information about a node that is relevant to the ring."""
 
     node_id: NodeId
     boot: BootId
@@ -89,17 +92,17 @@ class RingMemberView(msgspec.Struct, frozen=True):
     since: float
     """When the node entered this state, in seconds on the leader's clock."""
     participate: bool = True
-    """Whether the node advertises that it owns keys and isn't draining."""
+    """Whether the node advertises that it is willing to own keys and isn't draining."""
     weight: int = 1
     zone: str = ""
     in_sync_epoch: int = 0
     """The latest ring epoch in which the node has advertised that all its replicas are in sync."""
     crashes: int = 0
-    """The number of dead nodes that had the same name or address."""
+    """The number of dead nodes with the same name or address, used to detect crash loops."""
     entries_filled: int = 0
-    """The number of entries it had pulled into new replicas at its last progress report."""
+    """The number of entries the node had copied into new replicas at its last progress report."""
     is_full: bool = False
-    """Whether it lacks the memory to fill its replicas."""
+    """Whether the node has run out of memory while filling its replicas."""
 
 
 class RingMemberTable(msgspec.Struct, frozen=True):
@@ -117,11 +120,11 @@ class InSyncReport(msgspec.Struct, frozen=True, array_like=True):
     revision: Revision
     """The owner's ring revision at the time of the report."""
     synced: bytes
-    """A bit set of the owned slots whose replica is eligible to vote."""
+    """A bit set of the owned slots whose replicas are in sync."""
 
 
 class RingCommandFinished(msgspec.Struct, frozen=True):
-    """The command in flight has completed."""
+    """Tells the planner that the command it submitted has completed."""
 
     done: bool
     """False if the command was rejected or its outcome is unknown."""
@@ -131,15 +134,15 @@ PlannerInput = RingState | RingMemberTable | InSyncReport | RingCommandFinished
 
 
 class PlannerEffects(msgspec.Struct, frozen=True):
-    """What the planner's driver must do next."""
+    """The pending effects that the planner's driver must carry out."""
 
     command: RingCommand | None = None
-    """The command to submit. No other follows until `RingCommandFinished` is received."""
+    """The command to submit. No further command is issued until `RingCommandFinished` arrives."""
     diagnostics: tuple[PlannerDiagnostic, ...] = ()
 
 
 class RingPlanner:
-    """Makes the leader's decisions about the ring. Its state is discarded when leadership ends."""
+    """Decides which ring changes the leader proposes. It is discarded when leadership is lost."""
 
     def __init__(self, settings: RingSettings) -> None:
         self._settings = settings
@@ -147,7 +150,7 @@ class RingPlanner:
         self._views: dict[NodeId, RingMemberView] = {}
         self._score = 0
         self._missing: dict[NodeId, float] = {}
-        """Ring members that are unknown to gossip, and when each was first missed."""
+        """The time since which each ring member has been absent from the gossip member table."""
         self._owners: dict[ReplicaOwner, None] = {}
         """Every current or next owner of any slot."""
         self._reports: dict[ReplicaOwner, InSyncReport] = {}
@@ -159,11 +162,11 @@ class RingPlanner:
         self._paused_at = -inf
         """When this planner learned that the ring is paused."""
         self._removing: tuple[NodeId, ...] = ()
-        """The dead members that the last proposal omitted."""
+        """The dead members that the last proposed epoch left out of the ring."""
         self._removed: deque[float] = deque()
         """The times at which members were recently removed as dead."""
         self._settle_at = -inf
-        """The earliest time for the next search for slots to settle."""
+        """The earliest time to check again for slots whose migration has completed."""
         self._retry_at = -inf
         self._in_flight = False
         self._deadline = inf
@@ -243,7 +246,7 @@ class RingPlanner:
             self._reports[report.owner] = report
 
     def _is_useful(self, report: InSyncReport) -> bool:
-        """Return whether the sender is an owner, or could be one in a newer ring."""
+        """Return whether a report's sender owns slots, or might own some in a newer ring."""
         return report.owner in self._owners or report.revision > self._state.revision
 
     def _update_missing(self, now: float) -> None:
@@ -289,10 +292,11 @@ class RingPlanner:
         return ProposeRingEpoch(state.number + 1, *plan, digest(plan[0], REPLICAS))
 
     def _may_resume(self, dead: int, limit: int, now: float) -> bool:
-        """Return whether the planner may lift a pause that it imposed."""
+        """Return whether the ring was paused by the planner and can now be resumed."""
         if self._state.paused != PAUSE_REASON or dead > limit:
             return False
-        # A previous leader may have been removing members right up to the pause.
+        # Wait out the removal window, because a previous leader may have removed members just
+        # before the pause.
         resume_at = self._paused_at + REMOVAL_WINDOW
         if dead and now < resume_at:
             self._wake_by(resume_at)
@@ -323,7 +327,7 @@ class RingPlanner:
         return [node_id for node_id, since in dead.items() if since + wait <= now]
 
     def _limit(self, now: float) -> int:
-        """Return how many members may be removed as dead within the window."""
+        """Return how many dead members may be removed within `REMOVAL_WINDOW`."""
         while self._removed and self._removed[0] + REMOVAL_WINDOW <= now:
             self._removed.popleft()
         return max(1, (len(self._state.members) + len(self._removed) - 1) // 2)
@@ -375,9 +379,9 @@ class RingPlanner:
         return tuple(members[node_id] for node_id in sorted(members))
 
     def _departed(self, members: tuple[RingMember, ...]) -> tuple[ReplicaOwner, ...]:
-        """Return the owners to decommission because they left or restarted outside the ring.
+        """Return the owners to decommission because they left, or restarted without rejoining.
 
-        Owners that a newer boot in `members` replaces are not included.
+        Owners that are replaced by a newer boot in `members` are not included.
         """
         found = []
         boots = {member.node_id: member.boot for member in members}
@@ -434,7 +438,7 @@ class RingPlanner:
         return SettleSlots(slot_set(slots), state.revision, slot_set(lossy) if lossy else b"")
 
     def _is_live(self, owner: ReplicaOwner) -> bool:
-        """Return whether an owner may still respond, in which case its slots must wait for it."""
+        """Return whether an owner may still respond, so its slots can't settle without it."""
         view = self._views.get(owner.node_id)
         if owner in self._state.decommissioned or view is None:
             return False

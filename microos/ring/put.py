@@ -35,13 +35,13 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     """An unconditional write of a value or a tombstone."""
 
     entry: bytes
-    """The entry in wire format, with a TTL that starts now. It gets a version if it has none."""
+    """The entry in wire format, with its TTL measured from now. A missing version is assigned."""
     was_sent: bool = False
     """Whether an owner may have stored the entry, in this attempt or an earlier one."""
     acks: int = 0
     _full: bool = False
     _is_late: bool = False
-    """Whether an owner rejected the entry because the key may have been deleted since."""
+    """Whether an owner rejected the entry because it could resurrect a deleted value."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -60,7 +60,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         return self._has_version and any(owner != self.context.me for owner in self._outstanding)
 
     def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
-        # An owner stores the entry even if the slot has changed, although its vote doesn't count.
+        # An owner stores the entry even if the slot's owners have changed, although its
+        # acknowledgment then doesn't count toward the quorum.
         rejection = response.code & (
             ReplicaCode.FULL | ReplicaCode.WRONG_BOOT | ReplicaCode.TOO_OLD
         )
@@ -70,8 +71,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     def _begin(self, now: float) -> None:
         self.acks = 0
         replica_sets = self.context.ring.replica_sets[self.slot]
-        # Even in a joint slot, the clocks of a quorum of current owners suffice, because every
-        # acknowledged write has reached such a quorum.
+        # Even while the slot is migrating, clock readings from a quorum of the current owners are
+        # sufficient, because every acknowledged write has reached such a quorum.
         up = self._start_votes(replica_sets if self._has_version else replica_sets[:1])
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
@@ -102,9 +103,9 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
                 self._fail(now)
 
     def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
-        """Count one owner's clock, and choose the version once a quorum has responded."""
+        """Record one owner's clock reading, and choose the version once a quorum has responded."""
         if response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND) and not self.consistency_one:
-            self._schedule_retry(owner, now)  # Its replica may lack acknowledged writes.
+            self._schedule_retry(owner, now)  # The replica may lack acknowledged writes.
             return
         self.votes.add(owner)
         if self.consistency_one or self.votes.done:
@@ -118,7 +119,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _is_possible(self) -> bool:
         is_open = bool(self._outstanding or self._to_retry)
-        # Wait for all responses, because if every owner is full, we know that nothing was written.
+        # Wait for all responses: if every owner is out of memory, nothing was written.
         return is_open if self.consistency_one else self.votes.possible or (self._full and is_open)
 
     def _fail(self, now: float) -> None:
@@ -130,8 +131,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
             self.context.finish(
                 self,
                 UncertainError(
-                    f"the write got too few acknowledgments ({self.acks}){cause}; it "
-                    f"may still take effect; read the key, or {advice}",
+                    f"the write received too few acknowledgments ({self.acks}){cause}; "
+                    f"it may still take effect, so read the key or {advice}",
                     acks=self.acks,
                     version=version_to_int(version_of(self.entry)),
                 ),

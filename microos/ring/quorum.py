@@ -29,7 +29,10 @@ def sources_needed(count: int) -> int:
 
 
 class QuorumTracker:
-    """Tallies one operation's votes. Counting two takes about 1.4 µs, or 3 µs in a joint slot."""
+    """Tracks whether the responses to one operation form a quorum.
+
+    Counting two responses takes about 1.4 µs, or 3 µs while the slot is migrating.
+    """
 
     __slots__ = ("_masks", "_needed", "_no", "_yes", "owners")
 
@@ -57,9 +60,9 @@ class QuorumTracker:
 
         Args:
             owner: The owner that responded.
-            synced: Whether its replica may vote. If not, its response to a read counts only in the
-                next replica set, which is safe because a quorum of the current set is required too.
-                Write acknowledgments always count.
+            synced: Whether the owner's replica is in sync. If not, its response to a read counts
+                only toward the next replica set's quorum, which is safe because a quorum of the
+                current set is also required. Write acknowledgments always count.
         """
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)
@@ -89,7 +92,7 @@ class QuorumTracker:
 
     @property
     def possible(self) -> bool:
-        """Whether every replica set has reached a quorum or still can."""
+        """Whether every replica set has reached a quorum or can still reach one."""
         masks, yes, no, need = self._masks, self._yes, self._no, self._needed
         if len(masks) == 1:
             return (masks[0] & (yes[0] | ~no[0])).bit_count() >= need[0]

@@ -48,25 +48,25 @@ RETRY_DELAY = 0.1
 """Seconds before the next attempt, after every route to the coordinator has failed."""
 
 FORWARD_AFTER = 0.25
-"""Seconds without a response from the coordinator before another route is tried. On slow networks,
-the hedge delay for reads extends it.
+"""Seconds to wait for the coordinator's response before also sending the request through another
+owner. On slow networks, this delay grows with the hedge delay for reads.
 """
 
 FORWARDERS = 2
-"""The maximum number of forwarders per attempt. The second is a spare in case the first fails."""
+"""The maximum number of forwarding nodes per attempt. The second is a fallback for the first."""
 
 DUPLICATES_MAX = 16
-"""The maximum number of duplicates that may wait for one running operation."""
+"""The maximum number of duplicate requests that may wait for one running operation."""
 
 
 class CoordinatorLinks:
-    """What this node has observed about its direct links to coordinators."""
+    """Tracks the health of this node's direct links to coordinators."""
 
     def __init__(self) -> None:
         self.responded_at: dict[NodeId, float] = {}
         """When each coordinator last responded directly."""
         self.forwarder: dict[NodeId, ReplicaOwner] = {}
-        """For each coordinator whose link seems broken, the owner that last reached it."""
+        """For each coordinator that seems unreachable, the owner that last forwarded to it."""
 
     def retain(self, nodes: Container[NodeId]) -> None:
         """Discard the state for all nodes not in `nodes`."""
@@ -82,7 +82,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
     """Sends a conditional write, or the read that begins an update, to its coordinator."""
 
     entry: bytes | None
-    """The entry to write, passed in wire format, or None to only read."""
+    """The entry to write, in wire format, or None for a read."""
     condition: Version
     is_update: bool
     links: CoordinatorLinks
@@ -100,7 +100,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self.entry = self._from_wire(self.entry)
 
     def _begin(self, now: float) -> None:
-        """Send to the first live owner, or stick with the one that may already have the write."""
+        """Send the request to the first live owner, or to the one that may already have it."""
         context = self.context
         owners = [self._coordinator] if self._sent else context.ring.current(self.slot)
         coordinator = next((o for o in owners if o is not None and context.is_up(o)), None)
@@ -114,7 +114,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         else:
             self._coordinator = coordinator
             self._tried.clear()
-            # The direct route is always tried, so that its recovery is noticed.
+            # Always try the direct link as well, to detect when it recovers.
             self._send_to(coordinator)
             if coordinator.node_id in self.links.forwarder:
                 self._forward(coordinator)
@@ -125,7 +125,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         return max(FORWARD_AFTER, 2 * self.context.hedge_delay)
 
     def _forward(self, coordinator: ReplicaOwner) -> None:
-        """Send the request through one more owner, if there is one."""
+        """Forward the request through an owner that hasn't been tried yet, if there is one."""
         context = self.context
         if len(self._tried) >= FORWARDERS or not context.is_up(coordinator):
             return
@@ -199,7 +199,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         if coordinator is None or not self._outstanding:
             self._begin(now)
             return
-        # A coordinator that responds to other requests is merely busy with this key.
+        # A coordinator that responds to other requests is reachable, just busy with this key.
         if now >= self.links.responded_at.get(coordinator.node_id, -inf) + self._forward_delay:
             self._forward(coordinator)
         self._wake_by(now + self._forward_delay)
@@ -210,12 +210,12 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
-            self._to_retry[coordinator] = None  # So that the error names it between attempts, too.
+            self._to_retry[coordinator] = None  # List it as unresponsive in the error.
         self.context.finish(self, self._no_quorum())
 
 
 class ForwardOperation(RingOperation, eq=False, kw_only=True):
-    """Forwards another node's request to the coordinator once, and returns its response."""
+    """Forwards another node's request to the coordinator once, and relays the response back."""
 
     coordinator: ReplicaOwner
     request: CoordinateRequest
@@ -244,19 +244,19 @@ class ForwardOperation(RingOperation, eq=False, kw_only=True):
 
 
 class CoordinatorDeduplicator:
-    """The requests that a coordinator is executing for other nodes, and its recent outcomes."""
+    """Deduplicates requests at a coordinator by tracking running requests and recent outcomes."""
 
     def __init__(self) -> None:
         self._waiting: dict[RequestId, list[int]] = {}
-        """For each running request, the handles of its duplicates."""
+        """For each running request, the response handles of its duplicates."""
         self._running: dict[int, tuple[RequestId, bool]] = {}
         """For each operation number, the request ID and whether the request is a write."""
         self._outcomes: OrderedDict[RequestId, object] = OrderedDict()
         self._watermarks: OrderedDict[tuple[NodeId, int], int] = OrderedDict()
-        """For each origin process, the highest number among its evicted outcomes."""
+        """For each requesting process, the highest operation number whose outcome was evicted."""
 
     def join(self, request: CoordinateRequest, handle: int) -> bool:
-        """Attach a duplicate to its running original, and return whether that succeeded."""
+        """Attach a duplicate request to the running original, and return whether it attached."""
         handles = None if request.id is None else self._waiting.get(request.id)
         if handles is None or len(handles) >= DUPLICATES_MAX:
             return False
@@ -264,7 +264,7 @@ class CoordinatorDeduplicator:
         return True
 
     def outcome(self, request: CoordinateRequest) -> object | None:
-        """Return the result for a request that must not be executed, or None for a new one."""
+        """Return the result to send for a duplicate request, or None if the request is new."""
         id = request.id
         if id is None:
             return None
@@ -283,7 +283,7 @@ class CoordinatorDeduplicator:
             self._running[number] = request.id, request.entry is not None
 
     def end(self, number: int, result: object) -> list[int]:
-        """Record the result of an operation, and return the handles of its duplicates."""
+        """Record an operation's result, and return the response handles of duplicate requests."""
         if number not in self._running:
             return []
         id, writes = self._running.pop(number)

@@ -71,7 +71,7 @@ from microos.ring.version_clock import VersionClock
 
 
 class Replica:
-    """All the replicas that one node holds."""
+    """The slot replicas stored on one node, and the handlers for requests that access them."""
 
     def __init__(self, me: ReplicaOwner, store: EntryStore, stamps: VersionClock) -> None:
         self.me = me
@@ -79,14 +79,14 @@ class Replica:
         self.stamps = stamps
         self.ring = Ring()
         self.synced: dict[int, None] = {}
-        """Slots for which this node votes as a current owner."""
+        """Slots for which this node is a current owner with an in-sync replica."""
         self._current_count = 0
         """The number of slots that have this node as a current owner."""
         self.ready: dict[int, None] = {}
-        """Joint slots for which this node is an in-sync next owner at their current position."""
+        """Migrating slots for which this node is a next owner and has caught up."""
         self._promises: dict[tuple[int, bytes], bytes] = {}
         self._promise_watermark = NO_VERSION
-        """The highest promise that was evicted to save memory. Ballots up to it are rejected."""
+        """The highest promised ballot evicted to save memory. Older ballots are rejected."""
 
     # Ring changes.
 
@@ -104,7 +104,7 @@ class Replica:
         for slot in changed:
             self.ready.pop(slot, None)
         if changed and self._promises:
-            # Requests based on an earlier position are rejected anyway.
+            # Discard these slots' promises, since requests based on an older ring are rejected.
             changed_slots = dict.fromkeys(changed)
             self._promises = {
                 key: ballot for key, ballot in self._promises.items() if key[0] not in changed_slots
@@ -114,10 +114,11 @@ class Replica:
         return changed
 
     def _still_votes(self, ring: Ring, slot: int) -> bool:
-        """Return whether this node is an in-sync current owner of a changed slot.
+        """Return whether this node is an in-sync current owner of a slot that has changed.
 
-        An owner can't leave a replica set and return within one ring epoch. Across several epochs
-        it may have missed acknowledged writes, even if the replica set looks the same.
+        An owner can't leave a replica set and rejoin it within one ring epoch. If several epochs
+        have passed, it may have missed acknowledged writes even though the replica set looks the
+        same.
         """
         old, current = self.ring.replica_sets[slot], ring.current(slot)
         if self.me not in current:
@@ -131,14 +132,14 @@ class Replica:
         return current == old[-1] and slot in self.ready
 
     def is_in_sync(self, slot: int) -> bool:
-        """Return whether the replica has everything it needs from the other owners."""
+        """Return whether the replica has copied all required entries from the other owners."""
         replica_sets = self.ring.replica_sets[slot]
         if len(replica_sets) == 2 and self.me in replica_sets[1]:
             return slot in self.ready
         return slot in self.synced
 
     def mark_in_sync(self, slot: int) -> None:
-        """Mark the replica as in sync at the slot's current position."""
+        """Mark the replica as in sync for the slot's latest replica sets."""
         replica_sets = self.ring.replica_sets[slot]
         if len(replica_sets) == 2 and self.me in replica_sets[1]:
             self.ready[slot] = None
@@ -198,17 +199,17 @@ class Replica:
         return ReplicaResponse(code, self.ring.revision, self.stamps.peek(now), entry, promised)
 
     def _code(self, slot: int, revision: int) -> int:
-        """Return a code indicating whose ring is outdated, if that matters for this slot."""
+        """Return a status code saying whether the sender's or this node's ring is outdated."""
         ring = self.ring
         if ring.positions[slot] > revision:
             return ReplicaCode.NEWER_SLOT
         return ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
 
     def purge_status(self, slot: int, revision: int) -> int:
-        """Return `ReplicaCode.OK` if the slot's tombstones may be purged, or else the reason.
+        """Return `ReplicaCode.OK` if the slot's tombstones may be purged, or else an error code.
 
-        Tombstones must be kept while a replica is being moved or filled, because a new owner learns
-        the GC watermark during its fill and it must not rise afterward.
+        Tombstones must be retained while a replica is being moved or filled, because a new owner
+        copies the GC watermark during its fill, and the watermark must not rise afterward.
         """
         code = self._code(slot, revision)
         return code if slot in self.synced else code | ReplicaCode.UNSYNCED
@@ -322,7 +323,7 @@ class Replica:
         return None
 
     def is_too_old(self, slot: int, entry: bytes) -> bool:
-        """Return whether an entry may predate a purged delete, given that its key is absent."""
+        """Return whether storing an entry for an absent key could resurrect a deleted value."""
         return version_of(entry) <= self.store.gc_watermark(slot) and not is_tombstone(entry)
 
     # Conditional writes.
@@ -359,7 +360,8 @@ class Replica:
             return self._respond(ReplicaCode.FULL, now)
         if rejection is not None and rejection[0] == ReplicaCode.TOO_OLD:
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
-        # A newer unconditional write is ordered after this one and hides it, so accept anyway.
+        # Accept even if a newer unconditional write is stored: it is ordered after this write and
+        # simply supersedes it.
         if promised == ballot:
             self._promises.pop((slot, name), None)
         return self._respond(ReplicaCode.OK, now)
@@ -423,7 +425,7 @@ class Replica:
         return FetchKeysResponse(0, self.ring.revision, self.stamps.peek(now), tuple(found))
 
     def _store_tombstones(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
-        """Store tombstones, which every owner must have before they can be purged."""
+        """Store tombstones, which must be replicated to every owner before they are purged."""
         code = self.purge_status(request.slot, request.revision)
         for name, entry in request.entries:
             rejection = self.write_entry(request.slot, name, entry, now, honors_promise=True)

@@ -51,7 +51,7 @@ class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     zone: str = ""
     """The failure domain. A slot's replicas are spread across zones."""
     incarnation: Incarnation = Incarnation(0)
-    """A gossip incarnation of this boot, used to tell which of two boots is newer."""
+    """A gossip incarnation number of this boot, used to determine which of two boots is newer."""
     region: str = ""
     """The region part of the zone name, or an empty string if it has none."""
 
@@ -64,8 +64,8 @@ ReplicaSet = tuple[ReplicaOwner, ...]
 """A slot's distinct owners, in order of preference."""
 
 ReplicaSets = tuple[ReplicaSet, ...]
-"""A slot's current replica set, followed by its next one while it is joint. Empty before the first
-ring epoch.
+"""A slot's current replica set, followed by its next replica set while the slot is migrating. Empty
+before the first ring epoch.
 """
 
 
@@ -109,7 +109,7 @@ class Ring(msgspec.Struct, frozen=True):
     """The ring at one revision, as built by `RingState.ring`. All lookups are O(1)."""
 
     revision: Revision = Revision(0)
-    """The revision of the last effective ring command, or 0 if there hasn't been one."""
+    """The revision of the last command that changed the ring, or 0 if none has."""
     number: int = 0
     """The latest ring epoch, or 0 before the first."""
     members: tuple[RingMember, ...] = ()
@@ -132,12 +132,12 @@ class Ring(msgspec.Struct, frozen=True):
         return replica_sets[0] if replica_sets else ()
 
     def next(self, slot: int) -> ReplicaSet:
-        """Return the next replica set, which is empty unless the slot is joint."""
+        """Return the next replica set, which is empty unless the slot is migrating."""
         replica_sets = self.replica_sets[slot]
         return replica_sets[1] if len(replica_sets) == 2 else ()
 
     def slots_of(self, owner: ReplicaOwner) -> tuple[int, ...]:
-        """Return the slots that have this owner in either replica set, in ascending order."""
+        """Return the slots for which `owner` is a current or next owner, in ascending order."""
         return self.holdings.get(owner, ())
 
     def under_replicated(self, in_sync: Mapping[ReplicaOwner, int]) -> int:

@@ -1,11 +1,11 @@
 """Paginated scans over the keys of a bucket, in sorted order.
 
-Every owner is asked for the next live names that it stores, across all slots. A page is complete
-once a quorum of every slot has responded, so it includes each key whose write was acknowledged
-before the scan started.
+Every owner is asked for the next page of live keys that it stores, across all slots. A page is
+complete once a quorum of every slot's owners has responded, so it includes each key whose write was
+acknowledged before the scan started.
 
-The page is cut off at the lowest last name among the owners that have more to list, because beyond
-that point their names are unknown. The next page continues from there, even if the ring has
+If any owners return truncated lists, the merged page ends where the earliest of those lists ends,
+because later keys could be missing. The next page continues from that key, even if the ring has
 changed.
 
 A listed key may have been deleted in the meantime, which the caller discovers when it reads the
@@ -25,14 +25,14 @@ from microos.ring.ring import SLOTS, ReplicaOwner, slots_in
 
 
 class ScanPage(NamedTuple):
-    """One page of a scan, in ascending order."""
+    """One page of key names from a scan, in ascending order."""
 
     names: list[bytes]
     is_last: bool
 
 
 class ScanOperation(RingOperation, eq=False):
-    """Lists the names that start with the prefix in `name`. The result is a `ScanPage`."""
+    """Lists the keys whose names start with the prefix in `name`. The result is a `ScanPage`."""
 
     after: bytes = b""
     """The last name of the previous page."""
@@ -63,7 +63,7 @@ class ScanOperation(RingOperation, eq=False):
             self._conclude(now)
 
     def _on_wake(self, now: float) -> None:
-        """Finish without the slowest owners if the others are sufficient."""
+        """Finish without the slowest owners if the others already form a quorum of every slot."""
         self._wake_by(now + self.context.hedge_delay)
         self._conclude(now)
 
@@ -79,7 +79,7 @@ class ScanOperation(RingOperation, eq=False):
             self._wake_by(now + RETRY_BACKOFF.initial)
 
     def _has_quorums(self) -> bool:
-        """Return whether a quorum of every slot has responded.
+        """Return whether a quorum of every slot's owners has responded.
 
         This takes about 2 µs per slot if any owner is missing or out of sync.
         """
@@ -98,7 +98,7 @@ class ScanOperation(RingOperation, eq=False):
                 if owner in found:
                     votes.add(owner, synced=slot not in partial[owner])
             if not votes.done:
-                self.slot = slot  # So that the error message can name it.
+                self.slot = slot  # Record the slot for the error message.
                 return False
         return True
 

@@ -55,7 +55,7 @@ class AntiEntropyContext(Protocol):
     def stamp(self) -> int: ...
 
     def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
-        """Write an entry to the owners with its version, then call `transfer.entry_written`."""
+        """Write an entry to the owners, keeping its version, then call `entry_written`."""
 
     def resolve(self, slot: int, name: bytes) -> None:
         """Run a Paxos round to decide which of a key's entries is valid."""
@@ -83,7 +83,7 @@ class SlotTransferContext(Protocol):
 
 
 class SlotTransfer:
-    """Pages through another owner's listing of a slot."""
+    """Base class for transfers, which page through another owner's key listing for a slot."""
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         self.anti_entropy = anti_entropy
@@ -95,7 +95,8 @@ class SlotTransfer:
     def _may_continue(self, listing: ListSlotResponse) -> bool:
         """Return whether there is another page to request.
 
-        A page that makes no progress ends the listing, because the next one would be identical.
+        Stop if a page didn't advance the cursor, because the next request would return the same
+        page.
         """
         return not listing.last and bool(listing.names) and listing.names[-1][0] > self._after
 
@@ -117,17 +118,17 @@ class SlotTransfer:
 
 
 class SlotPull(SlotTransfer):
-    """Pulls the entries for which another owner has a newer version."""
+    """Fetches the entries for which another owner stores a newer version."""
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         super().__init__(anti_entropy, slot, owner)
         self._to_fetch: list[bytes] = []
         self._is_fetching = False
         self._is_out_of_memory = False
-        """Whether an entry didn't fit, in which case the source must not count as merged."""
+        """Whether the store ran out of memory, in which case the source isn't fully merged."""
         self._listing: ListSlotResponse | None = None
         self._first: ListSlotResponse | None = None
-        """The first page, which records the source's ring revision at the start."""
+        """The first page, which records the source's ring revision when the transfer started."""
         self._gc_watermark = b""
         """The slot's GC watermark after the first page. If it has risen since, the source's entries
         may predate a tombstone that has been purged locally.
@@ -183,8 +184,9 @@ class SlotPull(SlotTransfer):
         self, response: FetchKeysResponse, listing: ListSlotResponse, now: float
     ) -> None:
         replica = self.anti_entropy.replica
-        # In a settled slot, anti-entropy must not carry an undecided entry to a quorum. In a joint
-        # slot, the current replica set decides.
+        # In a settled slot, honor Paxos promises so that anti-entropy can't replicate an undecided
+        # entry to a quorum. While the slot is migrating, its current replica set decides the
+        # outcome.
         honors_promise = (
             len(replica.ring.replica_sets[self.slot]) == 1 and self.slot in replica.synced
         )
@@ -214,10 +216,10 @@ class SlotPull(SlotTransfer):
         if last in self._to_fetch:
             del self._to_fetch[: self._to_fetch.index(last) + 1]
         else:
-            self._to_fetch.clear()  # The source no longer has them.
+            self._to_fetch.clear()  # The source no longer stores the remaining keys.
 
     def _may_be_deleted(self, name: bytes, entry: bytes, now: float) -> bool:
-        """Return whether to skip an entry because its key may have been deleted since."""
+        """Return whether to skip an entry because it could resurrect a deleted value."""
         replica, slot = self.anti_entropy.replica, self.slot
         return (
             replica.is_too_old(slot, entry)
@@ -229,7 +231,7 @@ class SlotPull(SlotTransfer):
         return self.anti_entropy.replica.store.gc_watermark(self.slot) == self._gc_watermark
 
     def _continue(self, now: float) -> None:
-        """Fetch this page's remaining entries, or else list the next page, or else finish."""
+        """Fetch this page's remaining entries, then list the next page, until none remain."""
         listing = self._listing
         assert listing is not None
         if self._to_fetch:
@@ -257,13 +259,15 @@ class SlotPull(SlotTransfer):
 
 
 class SlotHandover(SlotTransfer):
-    """Compares a slot with one owner, writes the missing entries to all, and drops the slot.
+    """Hands a slot over to its new owners, and then drops the local copy.
 
+    The slot is compared with one owner, and the entries missing there are written to all owners.
     Two kinds of entry are skipped:
 
-    - Conditional writes, because an acknowledged one has reached a quorum and has been pulled.
-    - Entries at or below the owner's GC watermark whose key it doesn't have, because the key may
-      have been deleted and its tombstone purged.
+    - Conditional writes, because an acknowledged one has reached a quorum, from which the new
+      owners have already pulled it.
+    - Entries at or below the owner's GC watermark whose key the owner doesn't store, because the
+      key may have been deleted and its tombstone purged.
     """
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
@@ -283,7 +287,7 @@ class SlotHandover(SlotTransfer):
             case ListSlotResponse(code=0):
                 store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
                 for name, version in response.names:
-                    # Ignore other names, because a faulty owner could list them forever.
+                    # Record only local keys, so that a faulty owner can't exhaust memory.
                     if store.get(self.slot, name, now_ms) is not None:
                         self._owner_versions[name] = version
                 self._gc_watermark = response.gc_watermark
@@ -320,7 +324,7 @@ class SlotHandover(SlotTransfer):
 
 
 class TombstonePurge:
-    """Purges tombstones from all owners of a settled slot, after ensuring that each has them.
+    """Replicates tombstones to all owners of a settled slot, and then purges them everywhere.
 
     Args:
         old: The name and version of each tombstone.

@@ -43,7 +43,7 @@ from microos.ring.entry import (
 
 TOMBSTONE_SHARE = 20
 """Tombstones are purged early once they use more than 1/20 of the memory limit (`anti_entropy.py`).
-Deletes may exceed the limit by the same fraction.
+Deletes are allowed to exceed the memory limit by the same fraction.
 """
 
 ENTRY_OVERHEAD = 112
@@ -58,8 +58,8 @@ a tombstone for a few seconds.
 """
 
 FILL_SHARE = 10
-"""A replica that is being filled may exceed the memory limit by 1/10. Full replicas have rejected
-different writes, so their union is larger than the limit.
+"""Filling a replica may exceed the memory limit by 1/10. Replicas that ran out of memory have each
+rejected different writes, so the union of their entries can be larger than the limit.
 """
 
 SEPARATOR = b"\0"
@@ -86,11 +86,11 @@ class EntryStore:
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
         self.size = 0
-        """Bytes charged for all entries."""
+        """The memory accounted to all entries, in bytes."""
         self.tombstone_size = 0
-        """Bytes charged for tombstones alone."""
+        """The part of `size` that is accounted to tombstones."""
         self.tombstones: dict[int, int] = {}
-        """The tombstone count of each slot that has any."""
+        """The number of tombstones in each slot, omitting slots without any."""
         self._gc_watermarks: dict[int, bytes] = {}
         self._slots: dict[int, dict[bytes, bytes]] = {}
         self._digests: dict[int, int] = {}
@@ -103,7 +103,7 @@ class EntryStore:
         """The number of values evicted since startup."""
         self.watched: Container[bytes] = ()
         self.changed: dict[bytes, None] = {}
-        """The watched names whose entries have changed. The consumer resets this."""
+        """The watched keys whose entries have changed. `StoreCore` drains this after reading it."""
 
     @property
     def deadline(self) -> float:
@@ -115,7 +115,7 @@ class EntryStore:
 
     @property
     def has_application_data(self) -> bool:
-        """Whether any value is neither evictable nor in one of microos's internal buckets."""
+        """Whether the store holds any non-evictable value outside microos's internal buckets."""
         own = self._names.bisect_left(b"microos/") - self._names.bisect_left(b"microos.")
         return bool(len(self._names) > len(self._evictable) + own)
 
@@ -137,9 +137,9 @@ class EntryStore:
         return entry
 
     def scan(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
-        """Return up to `count` sorted live names that start with `prefix` and follow `after`.
+        """Return up to `count` live key names that start with `prefix` and sort after `after`.
 
-        This covers all slots and takes O(log n + count) time.
+        The result is sorted and covers all slots. This takes O(log n + count) time.
         """
         names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
@@ -161,7 +161,7 @@ class EntryStore:
         return tuple(self._slots)
 
     def names(self, slot: int, after: bytes, count: int) -> list[bytes]:
-        """Return up to `count` sorted names that follow `after`. This sorts the entire slot."""
+        """Return up to `count` key names that sort after `after`. This sorts the entire slot."""
         ordered = sorted(self._slots.get(slot, ()))
         start = bisect_right(ordered, after) if after else 0
         return ordered[start : start + count]
@@ -184,7 +184,7 @@ class EntryStore:
         return more <= 0 or self.size + more <= limit
 
     def has_room_to_fill(self, name: bytes, entry: bytes) -> bool:
-        """Return whether an entry fits into the headroom for filling replicas."""
+        """Return whether an entry fits within the raised memory limit for filling replicas."""
         return self.size + cost_of(name, entry) <= self.size_max + self.size_max // FILL_SHARE
 
     def make_room(self, slot: int, name: bytes, entry: bytes) -> bool:

@@ -1,7 +1,7 @@
 """Deduct a message's time in transit from the TTLs of the entries that it carries.
 
-An entry travels with its remaining TTL, because the monotonic clocks of two nodes are unrelated.
-Without a deduction, a write that waited in the socket of a suspended owner would restart its TTL.
+Entries are sent with their remaining TTL, because the monotonic clocks of two nodes are unrelated.
+Without a deduction, a write that waited in a suspended owner's socket buffer would restart its TTL.
 Deducting too much is worse, because the tombstone of an expired entry replaces the value on every
 replica. The receiver therefore estimates the delay in two ways and deducts the smaller result:
 
@@ -10,15 +10,17 @@ replica. The receiver therefore estimates the delay in two ways and deducts the 
 | its version clock minus the message's `stamp` | the sender hasn't yet seen a faster clock |
 | its age by `sent`, relative to the fastest message | the sender's clock has fallen behind |
 
-The first estimate also recalibrates the second, so drift and restarts don't accumulate.
+The first estimate also recalibrates the second, so errors from drift and restarts don't accumulate.
 
-If only the version clock finds a message late, either the two clocks are out of sync or all of the
-sender's messages so far were late. The receiver can't tell which, so it rejects the message if it
-predates their first contact or is very late. That is always safe: the response synchronizes the
-clocks, and the request is retried as if it had been lost. A very late write whose entries would
-arrive expired is rejected as well, because its sender may have been asleep.
+If only the first estimate indicates a delay, either the two version clocks are out of sync or all
+of the sender's messages so far were delayed. The receiver can't distinguish these cases, so it
+rejects the message if it predates their first contact or is delayed by more than `LATE_MS`.
+Rejecting is always safe: the response synchronizes the clocks, and the request is retried as if it
+had been lost. A write delayed by more than `LATE_MS` is also rejected if its entries would arrive
+expired, because its sender may have been suspended.
 
 Invariants:
+
 - A message affects only the TTLs of its own entries. Stored entries are never adjusted.
 - The deduction never exceeds the delay measured against the sender's own clock, so no third node
   can increase it.
@@ -51,14 +53,15 @@ from microos.ring.version_clock import VersionClock
 M = TypeVar("M", bound=RingRequest | RingResponse)
 
 LATE_MS = 1000
-"""The delay beyond which a message is very late. It must exceed a normal round trip, because
-version clocks follow each other with a lag of one network latency."""
+"""The delay beyond which a message may be rejected. It must exceed a normal round trip, because the
+nodes' version clocks lag behind each other by one network latency.
+"""
 
 FIRST_CONTACT_MS = 100
-"""Milliseconds by which a message's stamp may predate the first contact with its sender."""
+"""Milliseconds by which a message's timestamp may predate the first contact with its sender."""
 
 PEERS_MAX = 4096
-"""The number of senders whose clock offsets are kept, with least recently used eviction."""
+"""The maximum number of senders whose clock offsets are cached, with LRU eviction."""
 
 
 class TransitClock:
@@ -68,8 +71,9 @@ class TransitClock:
         self._stamps = stamps
         self._start = now
         self._peers: OrderedDict[NodeId, tuple[int, int]] = OrderedDict()
-        """For each sender, in ms: the local uptime minus `sent` for a message without delay, and
-        the version clock at the first contact."""
+        """For each sender, in milliseconds: its baseline clock offset (local uptime minus `sent`
+        for an undelayed message), and the local version clock at the first contact.
+        """
 
     def sending(self, message: M, now: float) -> M:
         """Timestamp a new message, and return it."""
@@ -77,7 +81,7 @@ class TransitClock:
         return message
 
     def received(self, message: M, sender: NodeId, now: float) -> M | None:
-        """Return the message with its TTLs as of `now`, or None if it must be rejected."""
+        """Return the message with its transit time deducted from its TTLs, or None to drop it."""
         if not message.sent:
             return message
         clock, stamp = self._stamps.peek(now) >> COUNTER_BITS, message.stamp >> COUNTER_BITS
@@ -104,7 +108,7 @@ class TransitClock:
 
 
 def _ttls(message: RingRequest | RingResponse) -> list[int]:
-    """Return the TTLs, in ms, of the entries in a message that expire."""
+    """Return the TTLs, in milliseconds, of the expiring entries in a message."""
     entries: list[bytes] = []
     _map_entries(message, entries.append)
     return [ttl for ttl in map(expiry_of, entries) if ttl]

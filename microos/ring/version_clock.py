@@ -19,18 +19,19 @@ from microos._base.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
 
 STAMP_MAX = 3 << 61
-"""Only faulty nodes send timestamps above this. The clock follows them only up to a limit that
-rises over time, so that they can't exhaust the range, which ends at 1 << 63.
+"""Only faulty nodes send timestamps above this value. The clock accepts such timestamps only up to
+a slowly rising limit, so that a faulty node can't exhaust the 63-bit timestamp range.
 """
 
 LIMIT_FACTOR_BITS = 3
-"""The limit rises eight times as fast as real time and reaches the end of the range in 2109. All
-nodes with a correct wall clock agree on it.
+"""The timestamp limit rises eight times as fast as real time and reaches the end of the range in
+the year 2109. All nodes with a correct wall clock compute the same limit.
 """
 
 LIMIT_STEP = 1 << 36
-"""An extra increase of the limit (about 17 minutes), applied at most once per second when it is
-still too low, so that nodes with different wall clocks converge quickly.
+"""The amount (about 17 minutes) added to the timestamp limit when a received timestamp still
+exceeds it. This happens at most once per second, and lets nodes with different wall clocks converge
+quickly.
 """
 
 STEP_INTERVAL = 1.0
@@ -72,7 +73,7 @@ class VersionClock:
             self._last = min(stamp, self._limit)
             if stamp > self._limit:
                 raise RemoteProtocolError(
-                    f"expected a clock up to {self._limit}, got {stamp}", reason="clock"
+                    f"expected a timestamp of at most {self._limit}, got {stamp}", reason="clock"
                 )
             ahead = (stamp >> COUNTER_BITS) / 1000.0 - now
             if ahead > self._offset:

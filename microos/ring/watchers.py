@@ -21,11 +21,11 @@ POLL_SECONDS = 5.0
 """Seconds after which a poll returns even if nothing has changed."""
 
 EXPIRY_SECONDS = 30.0
-"""Seconds that a stream is kept without a poll."""
+"""Seconds without a poll after which a change stream expires."""
 
 
 class KeyChangeStream:
-    """The keys that one node watches at this owner."""
+    """The keys that one node watches on this owner, and their undelivered changes."""
 
     def __init__(self, node_id: NodeId, number: int) -> None:
         self.node_id = node_id
@@ -33,15 +33,15 @@ class KeyChangeStream:
         self.slots: dict[bytes, int] = {}
         """The slot of each watched name."""
         self.changed: OrderedDict[bytes, None] = OrderedDict()
-        """Watched names that the next poll reports."""
+        """The watched keys that have changed and will be reported by the next poll."""
         self.poll: int | None = None
-        """The handle of the poll that is waiting."""
+        """The response handle of the pending long poll, if any."""
         self.timer = 0.0
-        """When that poll returns or, without one, when the stream expires."""
+        """When the pending poll times out or, if there is none, when the stream expires."""
 
 
 class ChangeStreamTable:
-    """All change streams of one owner."""
+    """Manages the change streams of all nodes that watch keys on this owner."""
 
     def __init__(self) -> None:
         self._streams: dict[NodeId, KeyChangeStream] = {}
@@ -49,13 +49,13 @@ class ChangeStreamTable:
         self._count = 0
         self._timers: DeadlineQueue[KeyChangeStream] = DeadlineQueue()
         self.ready: dict[KeyChangeStream, None] = {}
-        """Streams whose waiting poll should return now. Read-only."""
+        """Streams whose pending poll is ready for a response. Callers must not modify this."""
 
     def __contains__(self, name: object) -> bool:
         return name in self._by_name
 
     def update(self, node_id: NodeId, request: WatchKeysRequest, now: float) -> int:
-        """Add and remove keys. Return OK, FULL, or REJECTED if the stream is unknown."""
+        """Add and remove watched keys, returning OK, FULL, or REJECTED for an unknown stream."""
         if request.is_new:
             if node_id in self._streams:
                 self._close(self._streams[node_id])
@@ -75,7 +75,7 @@ class ChangeStreamTable:
         return ReplicaCode.OK
 
     def poll(self, node_id: NodeId, number: int, handle: int, now: float) -> bool:
-        """Park a poll. Return False if the stream is unknown or already has one."""
+        """Register a long poll. Return False if the stream is unknown or already being polled."""
         stream = self._streams.get(node_id)
         if stream is None or stream.number != number or stream.poll is not None:
             return False
@@ -86,7 +86,7 @@ class ChangeStreamTable:
         return True
 
     def notify(self, names: Iterable[bytes]) -> None:
-        """Record that the entries of these names have changed."""
+        """Record that these keys have changed, for every stream that watches them."""
         for name in names:
             for stream in self._by_name.get(name, ()):
                 self._mark_changed(stream, name)

@@ -205,7 +205,7 @@ async def test_a_name_is_either_durable_or_in_memory(app: App) -> None:
                 await use("k")
     assert await second.buckets() == ["carts", "stock"]
     assert await second.existing_bucket("stock").get("book") == 10
-    with pytest.raises(ValueError, match="can't have evict=True"):
+    with pytest.raises(ValueError, match="can't be combined with evict=True"):
         first.bucket("stock", durable=True, evict=True)
 
     await first.bucket("carts", int).delete("ann")

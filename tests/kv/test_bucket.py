@@ -185,7 +185,7 @@ FITTING: list[tuple[Any, object]] = [
     (Annotated[int, msgspec.Meta(ge=0)], 0),
 ]
 UNFIT: list[tuple[Any, object, str]] = [
-    (list, None, "expected list, got None (if it comes from a function given to `update`"),
+    (list, None, "expected list, got None (a function passed to `update` must return"),
     (int, "3", "expected int, got str: "),
     (int, True, "expected int, got bool: "),
     (str, b"a", "expected str, got bytes: "),
