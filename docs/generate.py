@@ -29,8 +29,8 @@ SETTINGS = """\
 
 Generated from `microos/settings.py` by `make docs`. Do not edit.
 
-A node reads its settings once, at startup. If any are invalid, it reports all of them and doesn't
-start. Each of these sources overrides the ones before it:
+A node reads its settings once, at startup. If any are invalid, it reports every error and exits.
+Settings are loaded from the following sources, with later sources taking precedence:
 
 1. **Preset**: `local`, `lan` or `wan`. The default is `local` if the node is bound to a loopback
    address, and `lan` otherwise.
@@ -46,8 +46,9 @@ arguments.
 
 ## All settings
 
-The values below are those of the preset `lan`. `microos-node --print-settings` prints the same text
-with the values that apply in the current environment. The output is a valid `microos.toml`.
+The values below are the defaults of the `lan` preset. `microos-node --print-settings` prints the
+same listing with the effective values for the current environment. The output is a valid
+`microos.toml`.
 
 ```toml
 {explained}```
@@ -62,7 +63,7 @@ COMMANDS = """\
 
 Generated from `microos/_admin/operations` and `microos/_cli` by `make docs`. Do not edit.
 
-`microos-node` runs a standalone node. `microos` is the CLI with which you inspect and administer a
+`microos-node` runs a standalone node. `microos` is the CLI for inspecting and administering a
 running cluster; install it with `pip install '.[cli]'` in a checkout of the repository.
 `microos completion` sets up shell completion for commands, options and names.
 
@@ -71,19 +72,20 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 - **Values** are JSON, so a string needs double quotes, as in `'"book"'`. With `--text`, values are
   taken as plain strings instead.
 - **Durations** have a unit, as in `500ms`, `5m`, `1h30m` or `7d`. A plain number is in seconds.
-  `--since` and `--until` take a duration before now, an ISO 8601 time or a Unix time.
+  `--since` and `--until` accept a relative duration, an ISO 8601 timestamp or a Unix time.
 - **Node and trace IDs** can be abbreviated to any unique prefix of at least four digits.
-- **Destructive commands** ask for confirmation. Pass `--yes` to skip the prompt. Without a terminal
-  they fail unless you do.
-- **Output** goes to standard output, and errors and warnings go to standard error. In a pipe,
-  tables have one line per row and nothing is truncated. `--json` prints one JSON value per line.
+- **Destructive commands** ask for confirmation. Pass `--yes` to skip the prompt. In non-interactive
+  use, `--yes` is required.
+- **Output** is written to standard output, and errors and warnings to standard error. When output
+  is piped, tables are printed with one line per row and without truncation. `--json` prints one
+  JSON value per line.
 
 ## Exit codes
 
 | Exit code of `microos` | Meaning |
 |---|---|
 | 0 | Success. |
-| 1 | The requested key or other item wasn't found, or any other error. |
+| 1 | General error, including a key or other item that wasn't found. |
 | 2 | Invalid usage or settings. |
 | 3 | Unavailable: nothing was changed, so it is safe to retry. |
 | 4 | Uncertain: the change may have been applied. |

@@ -36,7 +36,7 @@ class Alert(Struct):
 
 
 def alerts_of(view: ClusterView) -> list[Alert]:
-    """Return the alerts about the leader, services and nodes, with errors first."""
+    """Return all leader, service and node alerts, with errors sorted before warnings."""
     alerts = [
         *_leader_alerts(view),
         *_error_rate_alerts(view),

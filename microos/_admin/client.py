@@ -5,10 +5,10 @@
         with client.stream("config.watch", path="orders") as states:
             for state in states: ...
 
-The client sends one request at a time, and every wait has a deadline. During a stream the node
-sends heartbeats, and the client gives up if they stop. Errors raised on the node are re-raised
-here. Given a secret, the client connects over TLS and requires the node to prove that it has the
-same secret.
+The client sends one request at a time, and every wait has a deadline. While streaming, the node
+sends heartbeats, and the client times out if they stop. Errors raised on the node are re-raised in
+the client. If a cluster secret is provided, the client connects over TLS and verifies that the node
+holds the same secret.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from microos._admin.tls_socket import TlsSocket
 
 TIMEOUT_GRACE = 1.0
-"""Extra seconds to wait past the timeout, so that the node's more specific error can arrive."""
+"""Seconds to wait beyond the timeout, so that the node's more specific error can still arrive."""
 
 
 class ControlClient(AbstractContextManager["ControlClient"]):
@@ -85,8 +85,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
                 empty, use one of this user's local nodes, falling back to `DEFAULT_NODE`.
             cluster: The cluster label.
             timeout: Seconds to wait for the connection and for each response.
-            secret: The cluster secret, or None for an unencrypted connection. A node that has a
-                secret accepts those only from its own user, through its Unix socket.
+            secret: The cluster secret, or None for an unencrypted connection. A node with a secret
+                accepts unencrypted connections only on its Unix socket, from the user it runs as.
             token: The access token that authenticates the requests.
 
         Raises:
@@ -151,7 +151,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             self._socket.settimeout(self.timeout)
             self._socket.sendall(data)
         except OSError as error:
-            # The node may have sent a reason before it closed the connection.
+            # The node may have sent an error before it closed the connection.
             raise self._pending_error() or self._closed_error(error) from error
 
     def _response(self, operation: str, request: int, deadline: float) -> ResponseFrame:
@@ -159,7 +159,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
 
         Raises:
             UnavailableError: If nothing arrives before the deadline, or the connection is closed.
-            UncertainError: In the same cases, if the operation may have changed something.
+            UncertainError: Raised instead of `UnavailableError` if the operation modifies state.
         """
         while True:
             try:
@@ -198,7 +198,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         return self._replies.popleft()
 
     def _feed(self, data: bytes) -> None:
-        """Decode received bytes. A node that rejects the connection sends a preface first."""
+        """Decode incoming bytes, skipping the preface that precedes a connection rejection."""
         if self._head is not None:
             self._head += data
             if len(self._head) < wire.PREFACE_SIZE:
@@ -264,12 +264,12 @@ class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
         raise StopIteration
 
     def cancel(self) -> None:
-        """Ask the node to end the stream, which then stops the iteration. This is thread-safe."""
+        """Ask the node to end the stream, which stops the iteration. This method is thread-safe."""
         if not self._finished:
             self._client._send(pack_message(CancelFrame(self._request, CancelReason.CALLER)))
 
     def close(self) -> None:
-        """End the stream and wait until the node has released its locks.
+        """Cancel the stream and wait until the node has released any locks held for it.
 
         Raises:
             MicroosError: The error that ended the stream.
@@ -282,7 +282,8 @@ class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
 def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:
     """Return a socket connected to the node, preferring its Unix socket.
 
-    Given a secret, HOST:PORT always connects over TCP, so that the secret is verified.
+    If both HOST:PORT and a secret are given, TCP is always used, so that the TLS handshake verifies
+    the secret.
     """
     if "/" in address:
         path = Path(address)
@@ -297,7 +298,7 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
     except ValueError as error:
         raise RejectedError(f"--node: {error}") from error
     if has_secret:
-        # Import this before connecting, because the node's handshake timeout is short.
+        # Do the slow import before connecting, because the node's handshake timeout is short.
         import_module("microos._admin.tls_socket")
     try:
         return socket.create_connection((parsed.host, parsed.port), timeout)

@@ -1,7 +1,7 @@
-"""The members, services and recent traffic of the cluster, as one admin operation sees them.
+"""A snapshot of the cluster's members, services and recent traffic, for admin operations.
 
-Collecting traffic queries every node, so concurrent requests share the result. Aggregating it takes
-time proportional to the size of the cluster, so it runs in a worker thread.
+Collecting traffic statistics requires a query to every node, so concurrent requests share a cached
+result. Aggregation takes time proportional to the cluster size, so it runs in a worker thread.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ MAX_AGE = 1.0
 """Seconds for which the other nodes' reports are cached and shared between requests."""
 
 MIN_CALLS, MAX_ERROR_RATE = 20, 0.01
-"""A service is failing if its recent error rate reaches `MAX_ERROR_RATE`. With fewer than
-`MIN_CALLS` calls, that is only a warning."""
+"""A service is considered failing when its recent error rate reaches `MAX_ERROR_RATE`.
+
+If it received fewer than `MIN_CALLS` calls, this is reported as a warning instead of an error.
+"""
 
 
 class CallRates(Struct):
-    """Calls per second, the fraction that failed, and latency percentiles."""
+    """The call rate per second, the error rate, and latency percentiles."""
 
     rate: float
     error_rate: float
@@ -45,7 +47,8 @@ class CallRates(Struct):
 class CallEdge(CallRates):
     """The calls from one service to another.
 
-    A caller is named after its node unless that node runs exactly one service.
+    The caller is identified by its service name if its node hosts exactly one service, and by the
+    node name otherwise.
     """
 
     source: str = field(name="from")
@@ -53,16 +56,16 @@ class CallEdge(CallRates):
 
 
 def rates_of(series: CallSeries) -> tuple[float, float, float, float]:
-    """Return the fields of `CallRates`."""
+    """Return the values of the `CallRates` fields for a call series."""
     return series.rate, series.error_rate, series.quantile(0.5), series.quantile(0.99)
 
 
 class TrafficSummary:
-    """The calls of all nodes in one period, grouped in the ways that operations show them.
+    """Cluster-wide call statistics for one period, grouped by service, endpoint and caller.
 
     Args:
-        callers: The service on whose behalf each node calls, by node name.
-        is_live: Cover only the two newest points, including the one that is still being filled.
+        callers: Maps each node name to the service that its outgoing calls are attributed to.
+        is_live: If true, include only the two newest data points, the last of which is incomplete.
     """
 
     def __init__(
@@ -95,7 +98,7 @@ class TrafficSummary:
         self.edges = [CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.by(edge).items()]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
         self.failing: dict[str, CallStatistics] = {}
-        """The most recent calls to each service that is currently failing."""
+        """Recent call statistics for each service that is currently failing."""
         for name, series in self.services.items():
             recent = CallStatistics()
             for point in series.points[-2:]:
@@ -103,7 +106,8 @@ class TrafficSummary:
             if recent.errors and recent.errors >= MAX_ERROR_RATE * recent.count:
                 self.failing[name] = recent
         for series in (*self.services.values(), *self.endpoints.values(), *self.kinds.values()):
-            _ = series.total  # Cache it here, so that the node's thread doesn't compute it.
+            # Compute the cached total in this worker thread, not on the event loop.
+            _ = series.total
 
     def of_service(self, name: str) -> CallSeries:
         """Return the calls to a service, as measured by its callers."""
@@ -141,7 +145,7 @@ _caches: WeakKeyDictionary[Node, _TrafficCache] = WeakKeyDictionary()
 
 
 class ClusterView:
-    """A snapshot of the members and services. `with_traffic` adds the reports of all nodes."""
+    """A snapshot of the members and services. Use `with_traffic` to include call statistics."""
 
     traffic: TrafficSummary
     last_reports: Mapping[str, NodeTraffic]
@@ -179,7 +183,7 @@ class ClusterView:
         return self.now - milliseconds(self.traffic.reports.clock - member.since)
 
     def health(self, service: str) -> HealthLevel:
-        """Return the health of a service, judged by its instances and its error rate."""
+        """Return the health of a service, based on its instances and its error rate."""
         failing = self.traffic.failing.get(service)
         return worst_level(
             [health_of(self.services[service]), severity(failing) if failing else "ok"]
@@ -197,7 +201,7 @@ def current_members(node: Node) -> list[GossipMember]:
 
 
 def health_of(instances: Sequence[Instance]) -> HealthLevel:
-    """Return the health of a service, judged by its instances alone."""
+    """Return the health of a service, based only on the state of its instances."""
     usable = [each for each in instances if each.state == "alive" and each.health != "critical"]
     if not usable:
         return "error"
@@ -218,5 +222,5 @@ def milliseconds(seconds: float) -> int:
 
 
 def repeat_points(points: Sequence[float]) -> list[float]:
-    """Return the 60 points of a chart from the 30 that a node keeps for each period."""
+    """Repeat each of a period's 30 data points to produce the 60 points that a chart expects."""
     return [point for point in points for _ in range(2)]

@@ -1,4 +1,4 @@
-"""Accepts control connections, through which the command line can reach any node."""
+"""Accepts control connections, which the CLI uses to run admin operations on a node."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class ControlConnections:
         Raises:
             trio.BrokenResourceError: If the connection breaks.
         """
-        # Most nodes never get a connection, so they shouldn't pay for importing the registry.
+        # Import lazily, because most nodes never receive a control connection.
         from microos._admin.server import ControlConnection
 
         connection = ControlConnection(stream, self._node, self._clock, self._access)
@@ -55,6 +55,6 @@ class ControlConnections:
             self._clients -= 1
 
     def queues(self) -> tuple[QueueStatistics, ...]:
-        """Return the number of open connections, their limit and the number rejected."""
+        """Return the number of open connections, the connection limit and the rejection count."""
         bound = limits.CONTROL_CLIENTS
         return (QueueStatistics("control.clients", self._clients, bound, "reject", self._rejected),)

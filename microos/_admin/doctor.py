@@ -39,19 +39,19 @@ LAG_THRESHOLD = 1000
 """The lag, in events, above which a consumer group is reported as falling behind."""
 
 OPEN_FILES_THRESHOLD = 0.8
-"""The fraction of the file descriptor limit above which a node is reported."""
+"""The fraction of its file descriptor limit that a node may use before `doctor` warns."""
 
 LISTED_NAMES_MAX = 5
 """The number of names that a finding lists before it summarizes the rest as a count."""
 
 MEMORY_THRESHOLD = 0.9
-"""The fraction of its memory limit or quota above which the KV store is nearly full."""
+"""The fraction of its memory limit or quota that the KV store may use before `doctor` warns."""
 
 RECENT_WINDOW = 600.0
-"""Seconds for which logged problems and service restarts are reported."""
+"""How far back to look for logged problems and service restarts, in seconds."""
 
 DATA_LOSS_WINDOW = 24 * 3600.0
-"""Seconds for which a loss of in-memory data is reported."""
+"""How far back to look for losses of in-memory data, in seconds."""
 
 RESTART_THRESHOLD = 5
 """A service is in a crash loop if it has started at least this many times within `RECENT_WINDOW`,
@@ -62,7 +62,7 @@ REPORTED_EVENTS = ("links.files_exhausted", "node.loop_blocked", "node.threads_s
 """Log events that indicate problems which don't show up in a node's statistics."""
 
 CLOCK_SKEW_MAX = 0.5
-"""Seconds by which the wall clock of a node may differ from the others without a warning."""
+"""The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
 
 Level = Literal["critical", "warning"]
 
@@ -86,11 +86,11 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     advert: RingAdvert
     """The zone and storage state that the member advertises."""
     owns_keys: bool = False
-    """Whether it is a replica owner that hasn't been decommissioned."""
+    """Whether the member is a replica owner that hasn't been decommissioned."""
     usage: ResourceUsage | None = None
-    """Its resource usage, or None if it didn't respond."""
+    """The member's resource usage, or None if it didn't respond."""
     ahead: float = 0.0
-    """A lower bound, in seconds, on how far its wall clock is ahead of the local one."""
+    """A lower bound on how far the member's wall clock is ahead of the local one, in seconds."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -102,13 +102,13 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     under_replicated: int = 0
     """The number of slots that may be under-replicated."""
     is_paused: bool = False
-    """Whether replacement is paused because too many replica owners failed at the same time."""
+    """Whether automatic replacement is paused because too many replica owners failed at once."""
     services: tuple[ServiceHealth, ...] = ()
     groups: tuple[GroupInfo, ...] = ()
     events_error: str = ""
     """The error that prevented reading the consumer groups, if any."""
     has_tokens: bool = False
-    """Whether machines need a join token."""
+    """Whether the cluster requires a join token to admit new machines."""
     memory: float = 0.0
     """The fraction of its memory limit that the local KV store uses."""
     logged: tuple[LogLine, ...] = ()
@@ -134,7 +134,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     """Collect the state of all nodes.
 
     Args:
-        timeout: Seconds after which a node counts as unresponsive.
+        timeout: Seconds after which a node is considered unresponsive.
     """
     began = clock.wall()
     usages = {usage.node: usage for usage in (await node.monitor.statistics(timeout=timeout)).nodes}
@@ -152,7 +152,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         last_error = str(error)
     durable, loss = DurableUsage(), node.kv.last_loss()
     if node.statistics().leader:
-        with suppress(MicroosError):  # Other rules report why no majority responds.
+        with suppress(MicroosError):  # Other rules report a lost quorum.
             durable = await node.kv.durable_usage(timeout=timeout)
     nodes = []
     for member in listed_members(node.members()):
@@ -176,7 +176,8 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     logged = {(line.node, line.text): line for line in lines if line.time > since}
     changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
     starts = Counter(change.service for change in changes if change.kind == "created")
-    # After a recovery, lost replica owners are known only by their IDs.
+    # After disaster recovery, lost replica owners are no longer members, so only their IDs are
+    # known.
     unknown = owners - {member.node_id for member in node.members()}
     lost = RingAdvert(participate=True, durable=True)
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unknown)]
@@ -309,7 +310,7 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
                 f"{node.name} is not responding",
                 f"run `microos status --node {node.address}`; if that fails, restart the node",
             )
-        # Without a leader, all nodes give the same reason.
+        # Without a leader every node is unready, which `_check_leader` already reports.
         elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
             yield _critical(
                 f"{node.name} is not ready: {node.usage.reason}",
@@ -333,7 +334,7 @@ def _check_disks(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
 
 
 def _disk_usage(node: NodeSnapshot) -> tuple[float, float]:
-    """Return the free bytes on a node's disk, and the number of bytes that should stay free."""
+    """Return the free space on a node's disk and the required reserve, both in bytes."""
     if node.usage is None:
         return 0.0, 0.0
     return node.usage.disk_free, min(DISK_RESERVE, node.usage.disk_size * DISK_RESERVE_FRACTION)
@@ -364,7 +365,7 @@ def _check_restarts(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
             yield _warning(
                 f"{service} has started {count} times in the last {RECENT_WINDOW / 60:.0f} minutes",
                 f"find out why its processes exit; `microos services {service} --history` lists "
-                "them",
+                "the recent restarts",
             )
 
 
@@ -385,7 +386,8 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
             f"start nodes until there are three voters: {snapshot.join_command}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
-        # Durable buckets get here through a restore, or when the nodes with a directory leave.
+        # Durable buckets can end up on diskless voters after a restore, or after the nodes with a
+        # data directory have left.
         buckets = "durable buckets, " if snapshot.durable.keys else ""
         yield DoctorFinding(
             "critical" if buckets and snapshot.durable.requires_data_dir else "warning",
@@ -397,17 +399,17 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     zones = [node.advert.zone for node in voters]
     regions = [region_of(zone) for zone in zones if "/" in zone]
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
-        regions = []  # A single-region cluster isn't expected to survive losing it.
+        regions = []  # A single-region cluster isn't expected to survive a regional outage.
     for kind, places in (("region", regions), ("zone", zones)):
         for place, count in Counter(filter(None, places)).most_common(1):
             if len(voters) > 2 and 2 * count > len(voters):
                 yield _warning(
                     f"{kind} {place} has {count} of {len(voters)} voters, so losing it would stop "
                     "config changes, locks and events",
-                    f"start nodes in at least three {kind}s; one small node in the third is "
-                    f"enough: `MICROOS_RING__ZONE=OTHER {snapshot.join_command[1:]}",
+                    f"start nodes in at least three {kind}s; a single small node in the third "
+                    f"{kind} is enough: `MICROOS_RING__ZONE=OTHER {snapshot.join_command[1:]}",
                 )
-                return  # Nodes in other regions are in other zones, too.
+                return  # Spreading voters across regions also spreads them across zones.
 
 
 def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
@@ -453,8 +455,8 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     # A dead node's version may be unknown, and `_check_dead_nodes` already reports the node.
     reachable = {node.name for node in snapshot.nodes if node.state != "dead"}
     held_by = [name for name in own.version_held_by if name in reachable]
-    # A replaced node shares its successor's name, and its version may be unknown, but it can't hold
-    # back a cluster that is already at the latest cluster version.
+    # A replaced node has the same name as its successor and may have an unknown version. Ignore it
+    # if the cluster is already at the latest cluster version, since no upgrade is being blocked.
     if held_by and own.cluster_version < CLUSTER_VERSION:
         yield _warning(
             "new features are disabled, because an older version of microos is running on "
@@ -527,7 +529,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[DoctorFinding]], ...] = (
 
 
 def _format_names(names: Iterable[str]) -> str:
-    """Join names with commas, summarizing a long list."""
+    """Join names with commas, abbreviating a long list to "a, b, c, N others"."""
     names = list(names)
     more = [f"{len(names) - LISTED_NAMES_MAX} others"] if len(names) > LISTED_NAMES_MAX else []
     return ", ".join([*names[:LISTED_NAMES_MAX], *more])

@@ -9,15 +9,15 @@
       Cancel(2) ────────────────────────────────▶
                         ◀────────────────────────  Response(2)
 
-The frames travel on the CONTROL channel, which links between nodes reject, and endpoints are looked
-up in the registry rather than among a node's handlers. Ordinary calls therefore can't reach admin
-operations. The body of a call is a map of its arguments.
+Frames are sent on the CONTROL channel, which is rejected on node-to-node links, and operation names
+are resolved in the admin registry rather than among the node's RPC handlers. Ordinary RPC calls
+therefore can't reach admin operations. The body of a call is a map of its arguments.
 
-Streams work differently than in RPC, because a blocking client can't request items while it is busy
-with something else. Each item is a `ResponseFrame` with the metadata `MORE`, and the same frame
-without a body is a heartbeat. Every call ends with exactly one `FailureFrame`, or one
-`ResponseFrame` without that metadata. This holds even after a `CancelFrame`, so that the client can
-tell when its lock has been released.
+Streams work differently than in RPC, because a blocking client can't request more items while it is
+doing other work. Instead, the node pushes them. Each item is a `ResponseFrame` with the metadata
+`MORE`, and the same frame without a body is a heartbeat. Every call ends with exactly one
+`FailureFrame`, or one `ResponseFrame` without that metadata. This holds even after a `CancelFrame`,
+so that the client can tell when its lock has been released.
 """
 
 from __future__ import annotations
@@ -58,11 +58,11 @@ decode_value: Decoder[Any] = Decoder(Any)
 
 
 def encode_body(value: Any, what: str) -> bytes:
-    """Encode a request or a response; `what` names it in errors.
+    """Encode a request or response body. `what` describes the body in error messages.
 
     Raises:
         RejectedError: If MessagePack can't represent the value.
-        LimitError: If it is too large.
+        LimitError: If the encoded body is too large.
     """
     try:
         body = encode_in_order(value)
@@ -74,13 +74,13 @@ def encode_body(value: Any, what: str) -> bytes:
     if len(body) > limits.CONTROL_BODY_MAX:
         raise LimitError(
             f"the {what} is {len(body)} bytes long, over the limit of {limits.CONTROL_BODY_MAX}; "
-            "transfer less at a time, or use the Python API"
+            "transfer the data in smaller parts, or use the Python API"
         )
     return body
 
 
 def pack_message(message: ControlMessage) -> bytes:
-    """Return the frames of a message. A long body continues in chunks, which follow immediately."""
+    """Serialize a message, splitting a large body into consecutive chunk frames."""
     frames: list[object] = [message]
     size = limits.RPC_CHUNK
     if isinstance(message, CallFrame | ResponseFrame) and len(body := message.body) > size:
@@ -95,14 +95,17 @@ def pack_message(message: ControlMessage) -> bytes:
 
 
 class MessageAssembler:
-    """Decodes the frames of one connection and joins chunked bodies."""
+    """Decodes the frames of one connection and reassembles chunked message bodies."""
 
     def __init__(self) -> None:
         self._head: CallFrame | ResponseFrame | None = None
         self._body = bytearray()
 
     def feed(self, data: bytes) -> Iterator[ControlMessage]:
-        """Yield the message that a frame completes, if any, or raise RemoteProtocolError."""
+        """Process one frame, and yield a message if the frame completes one.
+
+        Raises `RemoteProtocolError` if the frame is unexpected.
+        """
         head = self._head
         match decode_frame(data):
             case (

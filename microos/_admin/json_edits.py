@@ -1,4 +1,4 @@
-"""Applies a value that was edited as JSON without changing the types of its unedited parts."""
+"""Preserves the types of unedited fields when a config value is round-tripped through JSON."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 
 async def restore_stored_types(node: Node, path: str, edited: Any) -> Any:
-    """Return the submitted value, with its unedited parts in the form in which they are stored.
+    """Return the submitted value, with its unedited fields restored to their stored types.
 
-    An editor submits the JSON that it was shown, in which bytes and decimals are strings and NaN is
-    null. Storing that would corrupt fields that nobody has touched.
+    Conversion to JSON is lossy: bytes and decimals become strings, and NaN becomes null. Storing
+    the submitted JSON as is would therefore corrupt fields that the user didn't edit.
     """
     if not isinstance(edited, dict | list):
         return edited  # A scalar simply replaces the stored value.
@@ -55,5 +55,5 @@ def _with_unedited(stored: Any, edited: Any) -> Any:
 
 
 def _as_json(value: Any) -> str:
-    # Compare the encodings, because `==` ignores the order of keys and equates 1 with true.
+    # Compare the JSON encodings, because `==` ignores key order and treats 1 and True as equal.
     return json_text(to_jsonable(value))

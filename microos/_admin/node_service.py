@@ -1,4 +1,4 @@
-"""The built-in `microos` service, through which you can query any node about itself.
+"""The built-in `microos` service, which exposes a node's health, statistics and schemas.
 
 statistics = microos.remote("microos.statistics", returns=dict[str, Any])
 await node.call(statistics, node="shop-2")
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class NodeService(Service):
-    """The only service with a reserved name."""
+    """The built-in service, which is the only one allowed to use a reserved name."""
 
     _is_reserved = True
     _passes_errors_through = True

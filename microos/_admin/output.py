@@ -1,9 +1,9 @@
-"""How the results of admin operations are converted for JSON and printed by their commands.
+"""Converts the results of admin operations to JSON, and renders them for the CLI.
 
-The `show` argument of `@operation` is a format string, which receives the fields of the result and
-the arguments, or a `Renderer`. Renderers are pure functions: they see the result as decoded JSON
-and describe the output, which the command line then prints. With `--json` it prints the result
-itself, and only the `StderrNotice` parts of the description.
+The `show` argument of `@operation` is either a `Renderer` or a format string, which is formatted
+with the result's fields and the request's arguments. A renderer is a pure function that takes the
+result as decoded JSON and returns the lines and tables for the CLI to print. With `--json`, the CLI
+prints the raw result instead, and ignores everything from the renderer except `StderrNotice` items.
 """
 
 from __future__ import annotations
@@ -19,13 +19,17 @@ Cell = Callable[[Any], object]
 
 
 class StderrNotice(NamedTuple):
-    """A line for standard error."""
+    """A message to print to standard error."""
 
     text: str
 
 
 class TextTable:
-    """A table of the space-separated `columns` of `rows`. `cells` compute columns from a row."""
+    """A table to print.
+
+    `columns` is a space-separated list of column names. Each column shows the row's field of the
+    same name, unless `cells` provides a function that computes it.
+    """
 
     def __init__(self, rows: Iterable[Mapping[str, Any]], columns: str, **cells: Cell) -> None:
         self.columns = columns.split()
@@ -36,17 +40,17 @@ class TextTable:
 
 
 Output = Iterable[str | bytes | TextTable | StderrNotice]
-"""Control characters in strings are escaped. Bytes are JSON, which is printed unchanged."""
+"""The items to print. Strings have control characters escaped; bytes are printed as raw JSON."""
 
 Renderer = Callable[[Any, Mapping[str, Any]], Output]
-"""Describes the output for a result, or for one item of a stream, and the request's arguments."""
+"""A function that renders a result or stream item, given the request's arguments."""
 
 AbsenceCheck = Callable[[Any, Mapping[str, Any]], str]
-"""Returns an error message if a result shows that the requested item doesn't exist, else ""."""
+"""A function that returns an error message if the requested item wasn't found, or "" otherwise."""
 
 
 class Acknowledged(msgspec.Struct):
-    """The operation has succeeded."""
+    """The empty result of an operation that succeeded and has nothing to return."""
 
 
 def if_empty(message: str, *, field: str = "", only_with: str = "") -> AbsenceCheck:
@@ -54,8 +58,8 @@ def if_empty(message: str, *, field: str = "", only_with: str = "") -> AbsenceCh
 
     Args:
         message: The error message, formatted with the request's arguments.
-        only_with: An optional argument without which the command lists rather than looks up, so
-            that an empty result isn't an error.
+        only_with: The name of an optional argument. If the user omits that argument, the command
+            lists all items, so an empty result isn't an error.
     """
 
     def check(result: Any, arguments: Mapping[str, Any]) -> str:
@@ -72,12 +76,12 @@ def table(columns: str, **cells: Cell) -> Renderer:
 
 
 def properties(values: Mapping[str, Any]) -> TextTable:
-    """Return a table with one row per name and value."""
+    """Return a two-column table of names and values."""
     return TextTable(({"name": name, "value": values[name]} for name in values), "name value")
 
 
 def render_by_shape(result: Any, _: Mapping[str, Any]) -> Output:
-    """The default renderer: tables for a struct or a list of structs, and otherwise JSON."""
+    """Render a struct or a list of structs as a table, and any other result as JSON."""
     if isinstance(result, dict):
         return [properties(result)] if result else []
     if isinstance(result, list) and all(isinstance(row, dict) for row in result):
@@ -86,7 +90,7 @@ def render_by_shape(result: Any, _: Mapping[str, Any]) -> Output:
 
 
 def value_only(result: Any, _: Mapping[str, Any]) -> Output:
-    """Render the field `value` as JSON, and nothing if there is no result."""
+    """Render only the result's `value` field as JSON. A result of None produces no output."""
     return [] if result is None else [msgspec.json.encode(result["value"])]
 
 
@@ -105,12 +109,12 @@ def local_time(unix_time: float, layout: str = "%Y-%m-%d %H:%M:%S") -> str:
 
 
 def time_cell(field: str, layout: str = "%Y-%m-%d %H:%M:%S") -> Cell:
-    """Return a cell that shows the Unix time in a field as local time."""
+    """Return a cell function that formats the Unix time in `field` as local time."""
     return lambda row: local_time(row[field], layout)
 
 
 def project(result: type[Result], source: object, **given: Any) -> Result:
-    """Build a result from the `given` fields, and take the others from attributes of `source`."""
+    """Build a `result` struct from `given`, copying the remaining fields from `source`."""
     copied = {name: getattr(source, name) for name in result.__struct_fields__ if name not in given}
     return result(**copied, **given)
 
@@ -119,7 +123,8 @@ def to_jsonable(value: Any) -> Any:
     """Convert a value to JSON types. Keys, bytes (as base64) and times become strings."""
     try:
         return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
-    except TypeError:  # A key is None, a boolean or a tuple, or there is a MessagePack extension.
+    # The value contains a None, boolean or tuple key, or a MessagePack extension type.
+    except TypeError:
         if isinstance(value, msgspec.Struct):
             fields = msgspec.structs.asdict(value)
             value = {name: part for name, part in fields.items() if part is not msgspec.UNSET}

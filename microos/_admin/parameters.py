@@ -1,4 +1,4 @@
-"""Parameter types that several admin operations share, and their syntax on the command line."""
+"""Parameter types shared by several admin operations, and their command-line syntax."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ WAIT_MAX = 1e9
 
 @dataclass(frozen=True)
 class CliSyntax:
-    """Annotates a parameter whose type alone doesn't determine its syntax on the command line."""
+    """An annotation that customizes a parameter's command-line syntax."""
 
     flag: str = ""
-    """The name of the option, if it differs from that of the parameter."""
+    """The option's flag, if it differs from the parameter name."""
     metavar: str = ""
     parse: Callable[[str], Any] | None = None
-    """Converts one word, or raises ValueError. For a dict, it returns a key and a value."""
+    """Parses one argument, or raises ValueError. For a mapping, it returns a (key, value) pair."""
     complete: str = ""
-    """The function of `_cli/completion.py` that suggests values."""
+    """The name of the function in `_cli/completion.py` that provides shell completions."""
     prompt: str = ""
-    """Read the value from the terminal or standard input, because other users can see arguments."""
+    """If set, prompt for the value with this text, to keep it out of process listings."""
     hidden: bool = False
-    """Omit the parameter from the command."""
+    """Whether to omit the parameter from the CLI command."""
 
 
 def parse_label(text: str) -> tuple[str, str]:
@@ -55,7 +55,7 @@ def parse_endpoint(text: str) -> str:
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds in a duration such as `500ms` or `1h30m`. A plain number is in seconds."""
+    """Parse a duration such as `500ms` or `1h30m` into seconds. A plain number means seconds."""
     try:
         seconds: float | None = float(text)
     except ValueError:
@@ -66,7 +66,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_time(text: str) -> float:
-    """Return the Unix time for an ISO 8601 time, a Unix time, or a duration before now."""
+    """Parse an ISO 8601 timestamp, a Unix time or a relative duration into a Unix time."""
     with suppress(ValueError):
         return datetime.fromisoformat(text).timestamp()
     with suppress(ValueError):
@@ -82,12 +82,12 @@ def parse_time(text: str) -> float:
 HIDDEN = CliSyntax(hidden=True)
 
 Json = Any
-"""An application value. The command line parses it as JSON, or with `--text` takes it literally."""
+"""An application value. The CLI parses it as JSON, or as a plain string with `--text`."""
 Ttl = Annotated[float, Meta(gt=0.0, le=WAIT_MAX)]
 UnixTime = Annotated[float, CliSyntax(metavar="TIME", parse=parse_time)]
 Version = Annotated[int, Meta(ge=0, le=(1 << 63) - 1), CliSyntax(metavar="VERSION")]
 AuditLimit = Annotated[int, Meta(ge=1, le=1000)]
-"""Bounded so that the audit records, including their reasons, fit into one response."""
+"""The number of audit records to return, capped so that they fit into one response."""
 ServiceName = Annotated[
     str,
     Meta(max_length=limits.SERVICE_NAME_LENGTH),

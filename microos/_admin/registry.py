@@ -75,46 +75,49 @@ class OperationParameter(NamedTuple):
 
 @dataclass(frozen=True)
 class AdminOperation:
-    """An admin operation. All fields but `function` are arguments of `@operation`."""
+    """An admin operation. All fields except `function` are arguments of `@operation`."""
 
     function: Callable[..., Any]
     name: str
     scope: str
-    """The scope that an account needs. Empty if the operation checks a credential itself."""
+    """The required scope, or an empty string if the operation does its own authentication."""
     http: str | None = None
-    """The method and path, such as `PUT /store/{bucket}/{key}`. By default it isn't exposed."""
+    """The HTTP route, such as `PUT /store/{bucket}/{key}`, or None to not expose it over HTTP."""
     command: str | None = ""
-    """The words of its command. Defaults to the parts of `name`; None generates no command."""
+    """The CLI command name. Defaults to `name` with spaces for dots; None means no command."""
     show: Renderer | str | None = None
     """How the command prints a result (`output.py`)."""
     confirm: str = ""
-    """What a destructive command will do, formatted with its arguments. The user must confirm."""
+    """The confirmation prompt for a destructive command, formatted with the command's arguments."""
     confirm_if: Callable[[Arguments], bool] = lambda arguments: True
-    """Returns whether the command is destructive with these arguments."""
+    """A predicate on the arguments that determines whether confirmation is required."""
     not_found: AbsenceCheck | None = None
-    """Makes the command exit with an error if the item that it looks up doesn't exist."""
+    """A check that makes the command fail if the requested item doesn't exist."""
     check: Callable[[Arguments], None] | None = None
-    """Raises ValueError if the arguments contradict each other. The command runs it too."""
+    """A validator that raises ValueError for conflicting arguments. It also runs in the CLI."""
     resource: str = ""
     """The operation's resource name in policy rules. Defaults to `name`."""
     scope_for: Callable[[Arguments], str] | None = None
-    """Returns the scope for the unvalidated arguments of one request, if it depends on them."""
+    """A function that overrides `scope` based on a request's unvalidated arguments."""
     anonymous: bool = False
-    """Whether it runs without a token on the control socket, as issuing one needs a quorum."""
+    """Whether control socket clients may omit the token, which can't be issued without a quorum."""
     before_join: bool = False
-    """Whether it runs on a node that hasn't received the cluster's policy yet."""
+    """Whether the operation may run before the node has received the cluster's policy."""
     mutates: bool | None = None
-    """Whether a lost response leaves the outcome uncertain. By default the scope decides."""
+    """Whether the operation modifies state, so that a lost response makes its outcome uncertain.
+
+    By default, this is inferred from `scope`.
+    """
     binary: bool = False
-    """Whether the control socket sends results as they are, rather than converted for JSON."""
+    """Whether the control socket sends results without converting them to JSON types."""
     local: bool = False
-    """Whether it reads only this node's replica, which HTTP responses state in their `meta`."""
+    """Whether the operation reads only the local replica. HTTP responses report this in `meta`."""
     is_absent: Callable[[Any], bool] = lambda result: result is None
-    """Returns whether a result means that nothing was found, which HTTP reports as 404."""
+    """A predicate that identifies "not found" results, which the HTTP API reports as 404."""
     readers: int = 8
-    """The number of HTTP clients that can read its stream concurrently."""
+    """The maximum number of HTTP clients that can read the operation's stream concurrently."""
     cloudevents: bool = False
-    """Whether HTTP carries its events as CloudEvents (`http/_events.py`), without an envelope."""
+    """Whether the HTTP API uses the CloudEvents format (`http/_events.py`) without an envelope."""
 
     @property
     def is_stream(self) -> bool:
@@ -179,7 +182,7 @@ class AdminOperation:
         return self.scope_for(arguments) if self.scope_for else self.scope
 
     async def invoke(self, caller: AdminCaller, arguments: Arguments) -> Any:
-        """Authorize a request, validate its arguments, and run the operation for its account.
+        """Authorize a request, validate its arguments, and run the operation as the caller.
 
         Returns:
             The result. A stream passes its items to `caller.send` and returns None.
@@ -187,7 +190,7 @@ class AdminOperation:
         Raises:
             UnauthorizedError: If the caller may not run the operation.
             RejectedError: If the arguments are invalid.
-            MicroosError: Whatever the operation raises.
+            MicroosError: Any error that the operation raises.
         """
         identity = await caller.authorize(self, arguments)
         previous = actor.set(Actor(identity))
@@ -208,7 +211,7 @@ class AdminOperation:
                 return await (_forward(running, caller) if self.is_stream else running)
         except MicroosError:
             raise
-        except ImportError as error:  # The node is missing an extra, which the message names.
+        except ImportError as error:  # An optional dependency isn't installed on the node.
             raise RejectedError(f"node {caller.node.name!r}: {error}") from error
         except (msgspec.ValidationError, TypeError, OverflowError, RecursionError) as error:
             raise RejectedError(f"{self.name}: {error}") from error
@@ -232,32 +235,36 @@ class AdminOperation:
 
 @dataclass
 class AdminCaller:
-    """The origin of one request. A transport with other credentials overrides `authorize`."""
+    """The context of one admin request.
+
+    Transports that use a different authentication scheme override `authorize`.
+    """
 
     node: Node
     clock: Clock
     access: Authorizer
     timeout: float
-    """Seconds until the result, or until the first item of a stream."""
+    """The timeout in seconds for the result or, for a stream, for its first item."""
     token: str = ""
     send: Callable[[Any], Awaitable[None]] | None = None
-    """Receives each item of a stream."""
+    """A callback that sends one stream item to the client."""
     upload: bytearray = field(default_factory=bytearray)
     """Data that earlier requests on the same connection have uploaded."""
     on_cancel: trio.Event | None = None
-    """If the operation provides this event, a client's cancellation sets it instead of cancelling
-    the operation.
+    """An event that the operation can provide in order to handle cancellation itself.
+
+    When the client cancels the request, the event is set and the operation is left running.
     """
     after_response: Callable[[], None] | None = None
     """A callback that the operation can provide, to be run once its response has been sent."""
     sends_json: bool = False
     """Whether the transport encodes results as JSON rather than MessagePack."""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """The headers of an HTTP request, which may continue a trace."""
+    """The HTTP request headers, which may carry trace context."""
     missing: tuple[str, ...] | None = None
-    """The nodes that didn't respond to the operation, if its result doesn't name them itself."""
+    """The nodes that didn't respond, for operations whose result has no `missing` field."""
     started: Callable[[], Awaitable[None]] | None = None
-    """Set by a transport that needs `confirm_start`."""
+    """A callback that `confirm_start` invokes, if the transport provides one."""
 
     async def confirm_start(self) -> None:
         """Notify the client that the stream is established and won't miss any later item."""
@@ -265,10 +272,11 @@ class AdminCaller:
             await self.started()
 
     async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Identity | None:
-        """Return the account that the token identifies, or raise UnauthorizedError."""
+        """Authorize the request and return the caller's identity, or raise `UnauthorizedError`."""
         access = self.access
         scope = "" if operation.anonymous else operation.required_scope(arguments)
-        # A node with a stale policy could otherwise let anyone change it.
+        # Load the current policy first. Otherwise, a node with a stale policy could allow anyone to
+        # change it.
         if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
             await access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
         identity, fault = await access.identify(self.token)
@@ -309,8 +317,8 @@ async def _forward(items: Any, caller: AdminCaller) -> None:
         try:
             await caller.send(item)
         except BaseException as error:
-            # The generator may be suspended inside a cancel scope, such as that of a lease. Only
-            # that scope can absorb its own cancellation, so the exception must pass through it.
+            # The generator may be suspended inside a cancel scope, such as a lease's. Throw the
+            # exception into the generator, because only that scope can catch its own `Cancelled`.
             try:
                 await items.athrow(error)
             except StopAsyncIteration:
@@ -320,7 +328,7 @@ async def _forward(items: Any, caller: AdminCaller) -> None:
 @cache
 def _run_typing_imports(module_name: str) -> None:
     """Run a module's `if TYPE_CHECKING:` block, so that its annotations can be evaluated."""
-    import ast  # The command line never needs it.
+    import ast  # Imported lazily, because the CLI never calls this function.
 
     module = sys.modules[module_name]
     for statement in ast.parse(inspect.getsource(module)).body:

@@ -1,9 +1,9 @@
 """Serves one connection to the control socket.
 
-One task reads the connection, each request runs in a task of its own, and another task sends the
-heartbeats of streams. With every heartbeat the stream is authorized again, so that it ends soon
-after its account loses the right to run it. An error ends only this connection. Closing it cancels
-its requests, which releases the locks that they hold.
+One task reads from the connection, each request runs in its own task, and another task sends stream
+heartbeats. Streams are reauthorized on every heartbeat, so they are terminated soon after the
+account's access is revoked. Errors affect only this connection. Closing the connection cancels its
+requests, which releases any locks that they hold.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ REQUESTS_MAX = 32
 """The maximum number of concurrent requests per connection. Further requests are rejected."""
 
 IDLE_TIMEOUT = 60.0
-"""Seconds after which a connection without running requests is closed."""
+"""Seconds after which an idle connection with no running requests is closed."""
 
 WRITE_TIMEOUT = 10.0
-"""Seconds after which a connection is closed if its client isn't reading."""
+"""Seconds that a write may block before the connection is aborted."""
 
 
 @dataclass
@@ -63,7 +63,7 @@ class _RunningRequest:
     caller: AdminCaller
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     denial: UnauthorizedError | None = None
-    """The error to send if the account has lost the right to run this stream."""
+    """The error to send to the client if the stream failed reauthorization."""
 
     def cancel(self) -> None:
         if self.caller.on_cancel is None:
@@ -73,7 +73,7 @@ class _RunningRequest:
 
 
 class ControlConnection:
-    """The node's end of one control connection, whose preface has been read."""
+    """The server side of a control connection, after its preface has been read."""
 
     def __init__(
         self, stream: network.ByteStream, node: Node, clock: Clock, access: Authorizer
@@ -86,13 +86,16 @@ class ControlConnection:
         self._writing = trio.Lock()
 
     async def reject(self, error: MicroosError) -> None:
-        """Send an error after reading the request, because unread bytes would cause a reset."""
+        """Reject the connection with an error.
+
+        The request is read first, because closing a socket with unread data causes a TCP reset.
+        """
         with self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT):
             await self._stream.receive_some(limits.RPC_CHUNK)
             await self._send(error_to_frame(CONNECTION_ID, error, None))
 
     async def run(self) -> None:
-        """Serve requests until the connection ends, and then cancel those that still run."""
+        """Serve requests until the connection closes, then cancel any that are still running."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_streams)
             reader, assembler = FrameReader(), MessageAssembler()
@@ -106,7 +109,7 @@ class ControlConnection:
             nursery.cancel_scope.cancel()
 
     async def _receive(self) -> bytes:
-        """Return the next bytes, or `b""` if the connection is closed or idle."""
+        """Receive more data, or return `b""` if the connection was closed or has timed out."""
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
                 with self._clock.timeout_at(self._clock.now() + IDLE_TIMEOUT):
@@ -122,7 +125,7 @@ class ControlConnection:
                     self._running[id].cancel()
             case CallFrame(id):
                 async with self._writing:
-                    pass  # Backpressure: a client that doesn't read gets no further responses.
+                    pass  # Apply backpressure: admit no requests while a write is blocked.
                 try:
                     self._running[id] = self._admit(message)
                 except MicroosError as error:
@@ -144,7 +147,7 @@ class ControlConnection:
         if operation is None:
             raise RejectedError(
                 f"node {self._node.name!r} has no operation {call.endpoint!r} and may be older "
-                f"than the command line; it supports {', '.join(sorted(operations()))}",
+                f"than this CLI; it supports {', '.join(sorted(operations()))}",
                 reason="unknown_endpoint",
             )
 
@@ -155,7 +158,7 @@ class ControlConnection:
         return _RunningRequest(operation, decode_arguments(call.body), caller)
 
     async def _serve(self, id: int, request: _RunningRequest) -> None:
-        """Run one request and send its final message."""
+        """Run one request and send its final response or error."""
         operation, caller, body = request.operation, request.caller, b""
         failure: MicroosError | None = None
         try:
@@ -179,7 +182,7 @@ class ControlConnection:
         """Send one message, and abort the connection if the client doesn't read it in time."""
         with (
             self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT) as scope,
-            # The reading task notices these errors too, and ends the connection.
+            # The reader task sees the same errors and closes the connection.
             suppress(trio.BrokenResourceError, trio.ClosedResourceError),
         ):
             async with self._writing:

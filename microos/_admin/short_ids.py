@@ -1,8 +1,8 @@
 """Expansion of abbreviated IDs, such as the eight-digit trace IDs that the console shows.
 
-As in Git, any unique prefix of at least four digits stands for the full ID. A parameter opts in
-with a `ShortId` annotation, and `AdminOperation.invoke` expands its argument on the node, so the
-command line and the HTTP API accept the same abbreviations.
+As in Git, any unique prefix of at least four digits can be used in place of the full ID. A
+parameter opts in with a `ShortId` annotation, and `AdminOperation.invoke` expands its argument on
+the node, so the command line and the HTTP API accept the same abbreviations.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from microos._node.node import Node
 
 PREFIX = re.compile("[0-9a-f]{4,31}")
-"""An abbreviated ID. A shorter prefix could easily be a mistyped name."""
+"""Matches an abbreviated ID. Shorter prefixes could easily be confused with mistyped names."""
 
 CANDIDATES_MAX = 5
-"""The number of candidates that the error for an ambiguous prefix lists."""
+"""The maximum number of matching IDs to list in an "ambiguous prefix" error."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class ShortId:
 
     kind: str
     find: Callable[[Node, str, float], Awaitable[Iterable[str]]]
-    """Returns the IDs that start with a prefix, given the node, the prefix and a timeout."""
+    """A function that takes the node, a prefix and a timeout, and returns the matching IDs."""
 
     async def expand(self, node: Node, given: str | None, timeout: float) -> str | None:
         """Return the full ID, or `given` unchanged if it isn't a prefix of any known ID.
@@ -45,18 +45,18 @@ class ShortId:
 
 
 def unique_id(kind: str, prefix: str, matches: Iterable[str]) -> str:
-    """Return the only match, or `prefix` if there is none. Several matches are an error."""
+    """Return the only match, or `prefix` if there is none. Raise if the prefix is ambiguous."""
     ids = sorted(set(matches))
     if len(ids) > 1:
         listed = ", ".join(ids[:CANDIDATES_MAX]) + (", ..." if len(ids) > CANDIDATES_MAX else "")
         raise RejectedError(
-            f"{kind} ID {prefix!r} is ambiguous; it matches {listed}; give more digits"
+            f"{kind} ID {prefix!r} is ambiguous; it matches {listed}; use a longer prefix"
         )
     return ids[0] if ids else prefix
 
 
 async def _find_nodes(node: Node, prefix: str, timeout: float) -> list[str]:
-    # A node that has dropped out of the member list may still own slots or be admitted.
+    # A node that is no longer in the member list may still own slots or be an admitted machine.
     names = {str(each.node_id): each.name for each in node.members()}
     names |= {each.node: each.name for each in node.auth.cluster.machines()}
     if prefix in names.values():

@@ -1,8 +1,8 @@
 """A blocking TLS socket for the command line.
 
-`ssl.SSLSocket` won't do, because one thread waits for the node while another cancels, and an
-OpenSSL connection isn't thread-safe. Here a lock protects the TLS session, and threads wait on the
-plain socket without holding it.
+`ssl.SSLSocket` is unsuitable because OpenSSL connections aren't thread-safe, and one thread may be
+waiting for a response while another sends a cancellation. This class protects the TLS session with
+a lock, which threads release before they block on the underlying socket.
 """
 
 from __future__ import annotations

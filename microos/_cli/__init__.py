@@ -1,4 +1,4 @@
-"""The command line: `microos` queries and controls a running node, `microos-node` runs one."""
+"""The command-line tools: `microos` administers a cluster, and `microos-node` runs a node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ OPTIONAL = ("click", "rich")
 def main() -> None:
     """Run `microos` and exit with one of the codes in `_cli/exits.py`."""
     try:
-        # Imported here so that `microos-node`, which shares this package, works without the extra.
+        # Import lazily, so that `microos-node`, which shares this package, works without the `cli`
+        # extra.
         from microos._cli import commands
     except ImportError as error:
         if error.name not in OPTIONAL:

@@ -1,4 +1,4 @@
-"""The account and policy commands that prompt for secrets or run checks before they act."""
+"""Account and policy commands that prompt for secrets or run additional safety checks."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ def _check_denials(target: CommandTarget) -> None:
     """Ask for confirmation if enforcing the policy may deny requests that applications need."""
     if target.call("policy.list")["mode"] == "off":
         confirm(
-            "the policy is off, so what it would deny is unknown; `microos policy mode permissive` "
-            "lets you find out first"
+            "the policy is off, so it is unknown which requests it would deny; run `microos policy "
+            "mode permissive` first to find out"
         )
         return
     report = target.call("policy.denials")

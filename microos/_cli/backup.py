@@ -13,7 +13,7 @@ from microos._cli.target import CommandTarget, click
 from microos.errors import StorageError
 
 RESTORE_TIMEOUT = 30.0
-"""The minimum timeout of `microos restore` in seconds, which lets the node become ready again."""
+"""The minimum timeout for `microos restore` in seconds, allowing for the node to become ready."""
 
 
 @custom("backup")
@@ -39,7 +39,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
 
 
 def _open_private(path: str, flags: int) -> int:
-    """Create a file that only its owner can read, because a backup contains the accounts."""
+    """Create a file that only its owner can read, because backups contain account data."""
     return os.open(path, flags, 0o600)
 
 

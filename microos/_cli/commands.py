@@ -1,8 +1,9 @@
 """The `microos` command, which can administer a cluster through any of its nodes.
 
-It uses a blocking socket (`_admin/client.py`) and never imports trio, so a command costs little
-more than a process start and a round trip. Most commands are derived from the admin operations in
-`_admin/operations/`. This package implements only those that do more than print a result.
+It uses a blocking socket (`_admin/client.py`) and never imports trio, so a command takes little
+longer than interpreter startup plus one round trip. Most commands are derived from the admin
+operations in `_admin/operations/`. Only commands that need custom client-side logic are implemented
+in this package.
 """
 
 from __future__ import annotations
@@ -104,7 +105,8 @@ LOCAL_COMMANDS.update(keygen=keygen, completion=completion.completion)
 
 @custom("leave")
 def leave(target: CommandTarget) -> None:
-    # Without --node, use the default address rather than whichever local node happens to be found.
+    # Without --node, use the default address. Auto-discovering a local node could decommission the
+    # wrong one.
     with target._replace(node=target.node or DEFAULT_NODE).client() as client:
         try:
             left = next(client.stream("leave"))

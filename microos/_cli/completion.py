@@ -1,7 +1,8 @@
 """`microos completion`, and shell completion of names, as in `microos config get or<TAB>`.
 
-click completes commands and options itself. For names, it calls the functions in this module, which
-query a running node. If the node doesn't respond, they silently return no suggestions.
+Click completes commands and options itself. To complete resource names, it calls the functions in
+this module, which query a running node. If the node doesn't respond, they silently return no
+suggestions.
 """
 
 from __future__ import annotations
@@ -19,14 +20,16 @@ TIMEOUT = 0.3
 """Seconds to wait for the node. This is short because the user's shell is blocked."""
 
 LEADERS = "microos.leader"
-"""The election namespace, duplicated from `sync/_lock.py` because that module imports trio."""
+"""The lock namespace for leader elections, copied from `sync/_lock.py` to avoid importing trio."""
 
 RECENT_EVENTS = 100
 """The number of recent events whose topics are suggested."""
 
 SHELL_SAFE = re.compile(r"[\w./@][\w./@:+=,%-]*")
-"""Matches the names that are safe to suggest. Names come from other nodes and bash doesn't quote
-them, so it would execute `$(...)`, and a leading hyphen would turn a name into an option.
+"""Matches names that are safe to offer as completions.
+
+Names come from other nodes, and bash inserts them unquoted, so a name containing `$(...)` would be
+executed, and a name with a leading hyphen would be parsed as an option.
 """
 
 Complete = Callable[[click.Context, click.Parameter, str], list[str]]
@@ -55,7 +58,7 @@ def _completer(read: Callable[[ControlClient, dict[str, Any]], Iterable[str]]) -
 
 
 def _names(operation: str, field: str = "") -> Complete:
-    """Complete with the list that an admin operation returns, or with one field of its rows."""
+    """Return a completer for an admin operation's result list, or for one field of each row."""
     return _completer(
         lambda client, _: [row[field] if field else row for row in client.call(operation)]
     )

@@ -2,8 +2,9 @@
 
 Settings come from a file, the environment and the command line, and all invalid settings are
 reported together. SIGTERM and SIGINT shut the node down gracefully, a second signal aborts the
-handover, and `microos leave` decommissions the node. A shutdown exits with 0 unless it abandoned
-data that another node could have taken over. `microos-node recover` is implemented in `recover.py`.
+handover, and `microos leave` decommissions the node. The process exits with code 0 unless it failed
+to hand over data that another node could have accepted. `microos-node recover` is implemented in
+`recover.py`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ LOG_FILE = "log.json"
 """The name of the log file in the data directory."""
 
 LOG_FILE_SIZE = 1_000_000
-"""The size in bytes at which the log file is rotated, kept small for the sake of small disks."""
+"""The size in bytes at which the log file is rotated. It is low to suit hosts with small disks."""
 
 NO_FILE = "none"
 
@@ -65,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run `microos-node` and exit with one of the codes in `_cli/exits.py`."""
     arguments = sys.argv[1:] if arguments is None else arguments
     if (index := _find_subcommand(arguments, "recover")) is not None:
-        from microos._cli import recover  # It imports trio, which is slow.
+        from microos._cli import recover  # Deferred because importing trio is slow.
 
         sys.exit(recover.main([*arguments[:index], *arguments[index + 1 :]]))
     options = parser().parse_args(arguments)
@@ -90,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _find_subcommand(arguments: Sequence[str], name: str) -> int | None:
-    """Return the index of a subcommand, which may follow options but isn't the value of one."""
+    """Return the index of the subcommand `name` in `arguments`, ignoring option values."""
     for index, (previous, word) in enumerate(pairwise(["", *arguments])):
         is_flag = previous in ("--yes", "--dry-run", "--help")
         if word == name and (is_flag or "=" in previous or not previous.startswith("--")):
@@ -99,7 +100,7 @@ def _find_subcommand(arguments: Sequence[str], name: str) -> int | None:
 
 
 def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> LogOutput:
-    """Start logging to standard output and the log file, and return the output for the former."""
+    """Start logging to standard output and the log file, and return the stdout `LogOutput`."""
     fields = {"service.name": "microos-node", "service.version": version("microos")}
     stream = StandardStream(None if sys.stdout is None else 1, "standard output")
     text = ConsoleFormatter(has_colors=os.isatty(1), has_date=True)
@@ -107,7 +108,7 @@ def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> Lo
     if file != NO_FILE and (file is not None or settings.data_dir is not None):
         path = Path(file) if file else Path(settings.data_dir or "") / LOG_FILE
         outputs.append(LogOutput(EcsFormatter(fields), RotatingLogFile(path, LOG_FILE_SIZE, DAY)))
-    # Database drivers log every request at the level `info`.
+    # Set the root logger to `warning`, because database drivers log every request at `info`.
     install(outputs, logging.WARNING)
     logging.getLogger(NODE_LOGGER).setLevel(logging.INFO)
     return outputs[0]
@@ -134,7 +135,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--advertise",
         metavar="HOST:PORT",
-        help="IP address and port at which other nodes reach this one (default: --bind)",
+        help="IP address and port that other nodes use to reach this node (default: --bind)",
     )
     add(
         "--data-dir",
@@ -170,9 +171,9 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--bootstrap",
         choices=("seeds", "solo", "join", "tokens"),
-        help="who bootstraps a new cluster: a majority of the seeds (seeds, the default), this "
-        "node (solo), never this node (join), or this node, with all others needing a join token "
-        "(tokens)",
+        help="how to bootstrap a new cluster: `seeds` (the default) waits for a majority of the "
+        "seed nodes, `solo` bootstraps on this node alone, `join` only joins an existing cluster, "
+        "and `tokens` is like `solo` but requires a join token from every other node",
     )
 
     add = parser.add_argument_group("service options").add_argument
@@ -325,7 +326,8 @@ def _run(
                         await node.db.serve(name, url)
                     except (ValueError, ImportError) as error:
                         raise SettingsError([f"--db {name}: {error}"]) from error
-                # The HTTP server outlives the handover, so that liveness probes keep passing.
+                # Keep the HTTP server running during the handover, so that liveness probes still
+                # pass.
                 async with _serving_http(server, node), trio.open_nursery() as nursery:
                     stopping = trio.Event()
 
@@ -379,7 +381,7 @@ async def _serving_http(server: Any, node: Any) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        with trio.CancelScope(shield=True):  # `stop` bounds the wait.
+        with trio.CancelScope(shield=True):  # `stop` has its own timeout.
             await trio.to_thread.run_sync(server.stop)
 
 

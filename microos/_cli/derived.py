@@ -47,16 +47,17 @@ ECHOED_VALUE_MAX = 60
 """Error messages truncate values to this many characters."""
 
 LOCAL_COMMANDS: dict[str, click.Command] = {}
-"""The commands that don't talk to a node."""
+"""The commands that don't connect to a node."""
 
 _custom: dict[str, click.Command] = {}
 
 
 def custom(words: str) -> Callable[[Callable[..., Any]], None]:
-    """Register a handwritten command, which receives a `CommandTarget` and may return an exit code.
+    """Register a custom command, which receives a `CommandTarget` and may return an exit code.
 
-    If an operation declares a command with the same words, the function inherits its help and
-    receives its arguments, in addition to the click parameters that it declares itself.
+    If an operation declares a command with the same name, the custom command inherits the
+    operation's help text and parameters, in addition to any click parameters that it declares
+    itself.
     """
 
     def register(function: Callable[..., Any]) -> None:
@@ -66,7 +67,7 @@ def custom(words: str) -> Callable[[Callable[..., Any]], None]:
 
 
 class CommandTable(Mapping[str, click.Command]):
-    """The subcommands of the group that `prefix` names, built on demand."""
+    """A lazily built mapping of the subcommands in the command group `prefix`."""
 
     def __init__(self, prefix: str = "") -> None:
         self._prefix = prefix
@@ -105,7 +106,7 @@ def _declared_commands() -> dict[str, AdminOperation]:
 
 
 def _format_help(docstring: str) -> str:
-    """Keep click from rewrapping the paragraphs that have indented lines, such as examples."""
+    """Prevent click from rewrapping paragraphs that contain indented lines, such as examples."""
     paragraphs = inspect.cleandoc(docstring).split("\n\n")
     return "\n\n".join(
         "\b\n" + each.replace("\n    ", "\n  ") if "\n  " in each else each for each in paragraphs
@@ -223,7 +224,7 @@ class _CommandParameter:
 
 
 def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], CliSyntax]:
-    """Return a type without `Annotated` and `| None`, its constraints, and its last `CliSyntax`."""
+    """Strip `Annotated` and `| None`, returning the type, its constraints and its `CliSyntax`."""
     if get_origin(annotation) in (Union, UnionType):
         annotation = next(each for each in get_args(annotation) if each is not NoneType)
     bare, *annotations = (
@@ -243,7 +244,7 @@ def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], CliSyntax]:
 
 
 def word_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
-    """Return a click type that reports the ValueError of `parse` as a usage error."""
+    """Wrap `parse` as a click type that reports `ValueError` as a usage error."""
 
     def text(word: str) -> Any:
         try:
@@ -262,7 +263,7 @@ def nonempty(word: str) -> str:
 
 def _require_match(pattern: str, word: str) -> str:
     if not re.search(pattern, word):
-        raise ValueError(f"expected a match for {pattern}, got {word!r}")
+        raise ValueError(f"expected a value matching {pattern}, got {word!r}")
     return word
 
 
@@ -270,7 +271,7 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
     """Decode the JSON given for the argument `name`, reading standard input if it is `-`.
 
     Args:
-        text: Return the string as it is, for `--text`.
+        text: If true (`--text`), return the string without decoding it.
 
     Raises:
         UsageError: If the value isn't valid JSON. The message shows how to pass a string.

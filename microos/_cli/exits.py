@@ -28,7 +28,7 @@ from microos.errors import (
 USAGE = 2
 UNAVAILABLE = 3
 INTERRUPTED = 130
-"""128 + SIGINT, as shells report it."""
+"""The conventional shell exit code for an interrupted process, 128 + SIGINT."""
 
 CODES: tuple[tuple[type[MicroosError], int], ...] = (
     (SettingsError, USAGE),

@@ -1,4 +1,4 @@
-"""Command groups: their sectioned help, and global options in front of a subcommand."""
+"""Click command groups with sectioned help and support for global options in any position."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class CommandGroup(Command, click.Group):
     """A group that accepts the global options and passes them on to its subcommand.
 
     Args:
-        words: The words that name the group, such as `config`. Empty for `microos` itself.
+        words: The group's command path, such as `config`. Empty for `microos` itself.
         default: The subcommand to run if none is given.
     """
 
@@ -71,8 +71,8 @@ class CommandGroup(Command, click.Group):
         self._default = default
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # Moving the options behind the subcommand means that only the innermost command parses
-        # them, so their position can't change their meaning and the last occurrence wins.
+        # Move the global options after the subcommand, so that only the innermost command parses
+        # them. This makes their position irrelevant, and lets the last occurrence win.
         is_flag = {each.opts[0]: each.is_flag for each in global_options()}
         end = 0
         while end < len(args) and (name := args[end].partition("=")[0]) in is_flag:
@@ -100,5 +100,5 @@ class CommandGroup(Command, click.Group):
 
 
 def summary_of(command: click.Command) -> str:
-    """Return the first paragraph of a command's help. Unlike click's summary, it is never cut."""
+    """Return the first paragraph of a command's help text, without click's truncation."""
     return " ".join(inspect.cleandoc(command.help or "").partition("\n\n")[0].split())

@@ -1,8 +1,9 @@
 """Runs a command while holding a lock, and terminates it if the lock is lost.
 
 The command receives its fencing token in MICROOS_FENCING_TOKEN, but not the cluster secret.
-Termination can come too late to stop a write, so the command should pass the token with every
-write: only a store that checks fencing tokens can reject writes from a former lock holder.
+The command may still be writing when the lock is lost, so it should include the token in every
+write. This allows a storage system that checks fencing tokens to reject writes from a stale lock
+holder.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import LeaseLostError, MicroosError
 
 TERMINATE_TIMEOUT = 5.0
-"""Seconds between SIGTERM and SIGKILL."""
+"""Seconds to wait after sending SIGTERM before sending SIGKILL."""
 
 # The exit codes that POSIX shells use for a command that can't be started.
 NOT_FOUND = 127
@@ -50,15 +51,15 @@ def lock(target: CommandTarget, **arguments: Any) -> int:
 @click.option(
     "--ttl",
     type=Duration(min=0.0, max=1e9, min_open=True),
-    help="How long the leadership lasts if the leader stops responding. Default: the node's "
+    help="How long leadership is retained if the leader stops responding. Default: the node's "
     "sync.ttl setting.",
 )
 def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
     """Run a command as the leader of an election.
 
-    The command waits indefinitely to become the leader of the election NAME, and reports what it is
-    waiting for. Otherwise it behaves like `microos lock`. An election is independent of a lock with
-    the same name.
+    The command waits indefinitely to become the leader of the election NAME, and prints the reason
+    if it has to wait. Otherwise it behaves like `microos lock`. An election is independent of a
+    lock with the same name.
 
     Example:
         microos leader scheduler -- ./scheduler.sh
@@ -78,7 +79,8 @@ def _show_wait(client: ControlClient, name: str) -> None:
             since = local_time(owner["since"])
             others = f"; {owner['waiters']} others waiting" if owner["waiters"] else ""
             click.echo(
-                f"waiting: {escape_for_terminal(owner['node'])} has led since {since}{others}",
+                f"waiting: {escape_for_terminal(owner['node'])} has been the leader since {since}"
+                f"{others}",
                 err=True,
             )
 
@@ -94,7 +96,8 @@ def hold(
     """Acquire a lock, run the command, release the lock, and return the command's exit code.
 
     Args:
-        as_json: Print the grant to standard error before the command starts.
+        as_json: Whether to print the lock's name and fencing token as JSON to standard error before
+            the command starts.
         options: Further arguments for the admin operation `lock`.
 
     Raises:
@@ -104,8 +107,8 @@ def hold(
     with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
         for grant in stream:
             if ttl := options.get("ttl"):
-                # A suspended node can't report that the lock is lost, so give up on it before the
-                # TTL expires.
+                # A frozen node can't report that the lock was lost, so time out on missed
+                # heartbeats before the lock's TTL expires.
                 stream.heartbeat_timeout = min(
                     HEARTBEAT_TIMEOUT, max(2 * HEARTBEAT_INTERVAL, ttl / 2)
                 )
@@ -127,8 +130,9 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
 
     # Don't leak the cluster secret to the command.
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
-    # Install the handlers before starting the command, because a signal in between would terminate
-    # only this process. SIGINT isn't forwarded, since the terminal already sends it to the command.
+    # Install the signal handlers before starting the command, or an early signal would kill this
+    # process and orphan the command. SIGINT isn't forwarded, because the terminal already sends it
+    # to the command.
     with signal_handlers({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
         try:
             process = subprocess.Popen(command, env=inherited | variables)
@@ -145,8 +149,8 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
         watcher.start()
         code = process.wait()
     done.set()
-    # The watcher exits once the node confirms the release. If the node is down, the lock expires
-    # anyway.
+    # The watcher thread exits once the node confirms the release. If the node is down, the lock
+    # expires after its TTL.
     with suppress(MicroosError):
         stream.cancel()
     watcher.join()

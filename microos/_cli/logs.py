@@ -27,8 +27,8 @@ NODE_FILTER = "microos.logs.node"
 def _split_node_option(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> str:
     """Return the address to connect to, and store the node name or ID to filter by.
 
-    `--node` is both the global option and the natural name for the filter. The two can be told
-    apart, because an address contains a colon or a slash, or is the name of a data directory.
+    `--node` is both the global option and the natural name for the filter. A value is treated as an
+    address if it contains a colon or a slash, or if it names a data directory.
     """
     address = os.environ.get("MICROOS_NODE", "")
     for value in values:
@@ -57,7 +57,7 @@ def _is_data_directory(name: str) -> bool:
     multiple=True,
     callback=_split_node_option,
     shell_complete=completion.members,
-    help="Show only the lines of the node with this name or ID. As in other commands, an address "
+    help="Show only lines from the node with this name or ID. As in other commands, an address "
     "or data directory selects the node to connect to; repeat the option to give both.",
 )
 def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
@@ -68,7 +68,8 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     if query["since"] is not None and context.params["limit"] is None:
         query["limit"] = LOG_RECENT_MAX
     on = context.meta.get(NODE_FILTER, "")
-    # A data directory is often named after its node, in which case the word has both meanings.
+    # A data directory is often named after its node, so the value may be both an address and a
+    # filter. Only filter by it if a member has that name.
     if on and _is_data_directory(on) and on not in {m["name"] for m in target.call("members")}:
         on = ""
     after: dict[str, float] = {}
@@ -79,8 +80,9 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
             page = target.call("logs", **query, on=on, after=after)
             notices = list(missing_notice(page["missing"]))
         except (UnavailableError, RejectedError) as error:
-            # While the node or service being followed restarts, its name is rejected as unknown.
-            # Subclasses of `RejectedError`, such as for an expired token, are permanent.
+            # While the followed node or service restarts, its name is temporarily rejected as
+            # unknown. Subclasses of `RejectedError`, such as the error for an expired token, are
+            # permanent.
             is_transient = isinstance(error, UnavailableError) or type(error) is RejectedError
             if not (has_connected and is_transient):
                 raise
@@ -95,8 +97,8 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
         if not follow:
             return
         if not has_connected:
-            # `--limit` applies only to the backlog. Later polls must neither drop new lines nor
-            # return the older ones that the limit has cut off.
+            # `--limit` applies only to the initial backlog. Later polls must return every new line,
+            # but not the older lines that the limit excluded.
             if len(lines) == query["limit"]:
                 query["since"] = lines[0].time
             query["limit"], has_connected = LOG_RECENT_MAX, True

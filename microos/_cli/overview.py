@@ -32,7 +32,7 @@ def overview(target: CommandTarget) -> int:
             status, problems = client.call("status"), client.call("doctor")
             try:
                 services = len(client.call("services"))
-            except UnauthorizedError:  # Unlike the cluster's state, its services require a token.
+            except UnauthorizedError:  # Listing services requires a token; reading status doesn't.
                 services = None
     except UnavailableError as error:
         if target.as_json:

@@ -24,9 +24,10 @@ DESCRIPTION = """\
 Recover a cluster from one surviving node.
 
 Use this if a majority of the voters is permanently lost, or if an entry in the
-Raft log keeps nodes from starting. Stop the surviving nodes and compare their
-logs with --dry-run. Then recover the one with the highest term and index, and
-start it. The other survivors rejoin it automatically and discard their logs.
+Raft log prevents nodes from starting. Stop the surviving nodes and compare
+their logs with --dry-run. Then recover the node with the highest term and
+index, and start it. The other surviving nodes automatically discard their logs
+and rejoin the cluster.
 """
 
 EXAMPLES = """\
@@ -124,10 +125,11 @@ def _print_lines(lines: Iterable[str]) -> None:
 
 
 def _restore_owner(folder: Path) -> None:
-    """Give root-owned files back to the directory's owner, in case we are running as root."""
+    """When running as root, restore the ownership of new files to the data directory's owner."""
     owner = folder.stat()
     for path in folder.rglob("*") if os.geteuid() == 0 else ():
         status = path.lstat()
-        # Skip links, which the directory's owner could have pointed at files elsewhere.
+        # Skip symlinks and hard links, which the directory's owner could use to take ownership of
+        # files elsewhere.
         if status.st_uid == 0 and status.st_nlink == 1 and S_ISREG(status.st_mode):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -29,16 +29,17 @@ def parse_share(text: str) -> tuple[str, float]:
 def route(target: CommandTarget, service: str | None, shares: Sequence[str], clear: bool) -> None:
     """Show or set traffic splits, such as for a canary release.
 
-    Each of SHARES is VERSION=SHARE% or LABEL=VALUE=SHARE%, and sends that share of the calls to
-    SERVICE to the matching instances. The other instances receive the rest. If several shares match
-    an instance, the lowest applies. A share drops to 0% automatically if its calls fail
-    significantly more often than the others. Without SHARES, the command lists the current splits.
+    Each of SHARES is VERSION=SHARE% or LABEL=VALUE=SHARE%, and routes that percentage of SERVICE's
+    traffic to the matching instances. All other instances receive the remaining traffic. If several
+    shares match an instance, the lowest applies. A share automatically drops to 0% if its error
+    rate is significantly higher than that of the other instances. Without SHARES, the command lists
+    the current splits.
 
-    SERVICE@KEY=VALUE selects the calls that carry this metadata. Its shares take precedence over
-    those of SERVICE.
+    SERVICE@KEY=VALUE defines a split for only the calls that carry this metadata, which takes
+    precedence over the split for SERVICE.
 
     `microos route explain SERVICE.FUNCTION` lists the instances in the router's order of
-    preference, with the reasons.
+    preference, and explains the ranking.
 
     Examples:
       microos route orders 1.9=10%
@@ -53,7 +54,7 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
         target.run("explain", endpoint=word_type(parse_endpoint)(shares[0]))
         return
     if service is None and clear:
-        raise click.UsageError("--clear needs the name of a SERVICE")
+        raise click.UsageError("--clear requires a SERVICE argument")
     if clear and shares:
         raise click.UsageError("SHARES and --clear are mutually exclusive")
     name = (service or "").partition("@")[0]
@@ -66,6 +67,6 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
         labels = {f"{key}={value}" for row in instances for key, value in row["labels"].items()}
         for rule in sorted(split.keys() - versions - labels):
             kind, known = ("with label", labels) if "=" in rule else ("of version", versions)
-            hint = f"; it has {', '.join(sorted(known))}" if known else ""
+            hint = f"; available: {', '.join(sorted(known))}" if known else ""
             click.echo(f"{name} has no instance {kind} {rule} yet{hint}", err=True)
     target.run("routes", service=name)

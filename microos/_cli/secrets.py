@@ -1,7 +1,7 @@
 """Reads the cluster secret from a file that only its owner can access.
 
-No option takes the secret itself, because every user of a machine can see a process's arguments. It
-always comes from a file or from MICROOS_SECRET.
+The secret can't be passed as a command-line argument, because arguments are visible to every user
+on the machine. It is always read from a file or from MICROOS_SECRET.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from microos.errors import SettingsError
 
 SIZE_MAX = 4096
-"""The number of bytes to read, which is more than any valid secret needs."""
+"""The maximum number of bytes to read, which exceeds the size of any valid secret."""
 
 
 def read_secret(path: str) -> str:
@@ -28,7 +28,10 @@ def read_secret(path: str) -> str:
             data = file.read(SIZE_MAX)
     except OSError as error:
         raise SettingsError(
-            [f"--secret-file: cannot read {path}: {error.strerror or error}; check path and owner"]
+            [
+                f"--secret-file: cannot read {path}: {error.strerror or error}; check the file's "
+                "path and permissions"
+            ]
         ) from error
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise SettingsError(

@@ -1,4 +1,4 @@
-"""Tables on standard output, printed once or updated live. The only importer of rich."""
+"""Prints static and live-updating tables. This is the only module that imports rich."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ SHORT_ID_LENGTH = 8
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table.
 
-    A pipe gets exactly one full line per row. If the table is too wide for a terminal, node IDs are
-    abbreviated, since commands accept their prefixes, and other cells are wrapped.
+    When output is piped, each row is printed on a single line without truncation. If the table is
+    too wide for a terminal, node IDs are abbreviated, since commands accept their prefixes, and
+    other cells are wrapped.
     """
     cells = [[_cell(value) for value in row] for row in rows]
     if not sys.stdout.isatty():

@@ -1,4 +1,4 @@
-"""The node that a command connects to, the global options that select it, and result printing.
+"""Shared CLI plumbing: global options, connecting to a node, and printing results.
 
 This is the only module that imports click.
 """
@@ -109,13 +109,13 @@ def defaults(name: str) -> dict[str, Any]:
 
 
 def without_defaults(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Omit default arguments, so that a new option doesn't break a command on older nodes."""
+    """Omit arguments that equal their defaults, so that older nodes don't see unknown options."""
     known = defaults(name)
     return {key: value for key, value in arguments.items() if value != known.get(key, REQUIRED)}
 
 
 def write(output: Output) -> None:
-    """Print what a renderer has described."""
+    """Print a renderer's output."""
     previous: object = None
     for part in output:
         # Names come from other nodes, so they could contain terminal escape sequences.
@@ -157,7 +157,7 @@ class Duration(click.FloatRange):
         return seconds
 
     def _describe_range(self) -> str:
-        return ""  # click would show the bounds in the help, as unitless numbers.
+        return ""  # Hide the range, which click would show in the help as unitless numbers.
 
 
 def format_duration(seconds: float) -> str:
@@ -186,7 +186,7 @@ def address_type(text: str) -> str:
 
 
 def global_options(*, inert: bool = False) -> list[click.Option]:
-    """Return the options that every command accepts, which become a `CommandTarget`.
+    """Return the global options, whose values are used to build a `CommandTarget`.
 
     Args:
         inert: Accept the options but ignore them, for commands that don't connect to a node.
@@ -237,7 +237,7 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
 
 
 def confirm(warning: str) -> None:
-    """Ask the user to confirm a destructive action, and raise unless they do."""
+    """Ask the user to confirm a destructive action, and raise an error if they decline."""
     if sys.stdin is None or not sys.stdin.isatty():
         raise click.UsageError(f"{warning}; pass --yes to confirm")
     if not click.confirm(f"Warning: {escape_for_terminal(warning)}. Continue?", err=True):
@@ -253,7 +253,7 @@ def _store_secret(context: click.Context, _: click.Parameter, path: str | None) 
 def prompt_secret(what: str, *, is_new: bool = False) -> str:
     """Prompt for a secret or, without a terminal, read it from the first line of standard input.
 
-    Secrets are never passed as arguments, because every user of the machine can see those.
+    Secrets are never passed as arguments, because those are visible to every user on the machine.
 
     Args:
         is_new: Prompt twice, to catch typing errors.

@@ -38,7 +38,7 @@ Row = dict[str, Any]
 
 
 class TopColumn(NamedTuple):
-    """A table column, with the field that it shows and the function that formats it."""
+    """A table column: its heading, the field to display, and a formatting function."""
 
     heading: str
     field: str
@@ -66,7 +66,7 @@ NODES = (
 
 
 def top(target: CommandTarget, *, once: bool) -> None:
-    """Show the cluster until `q` is pressed, or print it once."""
+    """Display live statistics until `q` is pressed, or print them once."""
     screen = LiveScreen()
     if target.as_json or once or not (sys.stdin.isatty() and screen.is_supported):
         statistics = fetch_statistics(target)
@@ -93,7 +93,7 @@ def top(target: CommandTarget, *, once: bool) -> None:
 
 
 def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
-    """Return the rows of all tables."""
+    """Fetch the rows for the service, endpoint and node tables."""
     with target.client() as client:
         members = client.call("members")
         known = [each["service"] for each in client.call("services")]
@@ -125,7 +125,7 @@ def _row(name: str, series: CallSeries) -> Row:
 def format_tables(
     statistics: dict[str, Any], sort: int | None, width: int, height: int | None = None
 ) -> list[str]:
-    """Return the lines of all tables.
+    """Format the service, endpoint and node tables as lines of text.
 
     Args:
         sort: The index of the column to sort calls by, where 0 is the name. By default, the busiest
@@ -193,9 +193,9 @@ def _table(
 
 @contextmanager
 def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
-    """Show `screen` and read single key presses, and restore the terminal when the block exits.
+    """Enter full-screen mode with unbuffered key input, and restore the terminal on exit.
 
-    Yields a function that waits for a key, and returns None if none is pressed in time.
+    Yields a function that waits for a key press and returns the key, or None on timeout.
     """
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)

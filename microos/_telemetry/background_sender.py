@@ -1,4 +1,4 @@
-"""Delivers logs, metrics and traces from a thread, so that a slow destination never blocks.
+"""Delivers telemetry from a background thread, so a slow destination can't block the caller.
 
     put ─▶ bounded queue ─▶ thread ─▶ send
 
@@ -6,7 +6,7 @@ Invariants:
 - `put` never blocks and takes no lock, so it is safe in signal handlers and during a fork.
 - Every item is either sent or counted in `dropped`, unless the process exits first.
 - A run of consecutive failures is reported once.
-- At exit, all senders together get `FLUSH_TIMEOUT` to deliver what is still queued.
+- At exit, all senders share a single `FLUSH_TIMEOUT` deadline for draining their queues.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from microos._base.backoff import Backoff
 T = TypeVar("T")
 
 FLUSH_TIMEOUT = 2.0
-"""Seconds that `flush` waits, so that a hung destination can't keep the process from exiting."""
+"""Seconds that `flush` waits at most, so that a hung destination can't block process exit."""
 
 LINGER = 0.02
 """Seconds to wait for more items before sending. Waking the thread for every log line would cost
@@ -49,9 +49,10 @@ class BackgroundSender(Generic[T]):
         send: Delivers one item, and signals failure by raising any exception.
         on_failure: Called from the thread with the first exception after a success.
         capacity: The queue length at which new items are dropped.
-        attempts: How many times to try an item. If above 1, each failure triggers a backoff.
+        attempts: The maximum number of delivery attempts per item. If above 1, each failure
+            triggers a backoff.
         after_fork: Called in a forked child, before the sender restarts there with an empty queue.
-            Without it, the sender doesn't run in children.
+            If None, the sender is not restarted in child processes.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class BackgroundSender(Generic[T]):
         self._queue: SimpleQueue[T | _SenderWakeup | threading.Event] = SimpleQueue()
         self._stopping = threading.Event()
         self._consecutive_failures = 0
-        # The counts are separate because different threads update them.
+        # Two separate counters, because they are updated from different threads.
         self._overflowed = self._undelivered = 0
         self.has_exited = False
         """Whether the thread has exited, after which only `send_now` delivers items."""
@@ -102,7 +103,7 @@ class BackgroundSender(Generic[T]):
             self._overflowed += 1
 
     def send_now(self, item: T) -> None:
-        """Make one attempt in the calling thread."""
+        """Try once to deliver `item` from the calling thread, bypassing the queue."""
         if not self._attempt(item):
             self._undelivered += 1
 
@@ -118,7 +119,7 @@ class BackgroundSender(Generic[T]):
             item = self._queue.get()
             if item is _SenderWakeup.STOP:
                 is_stopped = True
-            elif isinstance(item, threading.Event):  # `drain` waits for it.
+            elif isinstance(item, threading.Event):  # A marker that `drain` is waiting on.
                 item.set()
             else:
                 if self._queue.empty():
@@ -130,7 +131,7 @@ class BackgroundSender(Generic[T]):
         for item in self._items():
             for _ in range(self._attempts):
                 if self._consecutive_failures and self._attempts > 1:
-                    if is_last_chance:  # The destination is down, and the process wants to exit.
+                    if is_last_chance:  # The destination is down and the process is exiting.
                         continue
                     delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
                     is_last_chance = self._stopping.wait(delay)
@@ -177,7 +178,7 @@ _senders: WeakSet[BackgroundSender[Any]] = WeakSet()
 
 
 def drain(senders: Iterable[BackgroundSender[Any]]) -> None:
-    """Wait up to `FLUSH_TIMEOUT` for the items that are queued now. The senders keep running."""
+    """Wait up to `FLUSH_TIMEOUT` for queued items to be sent, without stopping the senders."""
     deadline = time.monotonic() + FLUSH_TIMEOUT
     for sender in senders:
         if not sender._stopping.is_set():
@@ -194,7 +195,7 @@ def flush(senders: Iterable[BackgroundSender[Any]] = _senders) -> None:
     for sender in running:
         sender._thread.join(max(0.0, deadline - time.monotonic()))
         if not sender.has_exited:
-            _senders.discard(sender)  # It hangs, so don't wait for it a second time.
+            _senders.discard(sender)  # Its thread is stuck, so skip it in later flushes.
 
 
 def _restart_in_child() -> None:

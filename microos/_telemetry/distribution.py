@@ -23,7 +23,7 @@ FACTOR = 64
 """The number of buckets between consecutive powers of two."""
 
 BUCKETS_MAX = 1024
-"""A distribution that grows beyond this many buckets halves its factor."""
+"""When a distribution exceeds this many buckets, its resolution is halved."""
 
 
 _Index = Annotated[int, msgspec.Meta(ge=-1075 * FACTOR, le=1024 * FACTOR)]
@@ -55,7 +55,7 @@ class Distribution(msgspec.Struct, array_like=True):
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Distribution:
-        """Return the distribution of many values. This is faster than calling `add` for each.
+        """Build a distribution from a sequence of values, which is faster than repeated `add`.
 
         Args:
             values: Up to 1,024 finite numbers.
@@ -114,7 +114,8 @@ class Distribution(msgspec.Struct, array_like=True):
         """Add the values of another distribution to this one.
 
         Args:
-            other: The distribution to merge in. If its resolution is lower, this one adopts it.
+            other: The distribution to merge in. If it has a lower resolution, this distribution is
+                downscaled to match.
         """
         while self.factor > other.factor:
             self._coarsen()
@@ -159,7 +160,7 @@ class Distribution(msgspec.Struct, array_like=True):
         return estimate
 
     def _middle(self, index: int) -> float:
-        """Return a bucket's harmonic mean, which has the same relative error at both bounds."""
+        """Return the harmonic mean of a bucket's bounds, which minimizes the relative error."""
         return float(2.0 ** (index / self.factor) * (1.0 + self.error))
 
     def up_to(self, powers: range) -> list[int]:

@@ -1,4 +1,4 @@
-"""Latency histograms for a node's operations, fed by their spans."""
+"""Latency histograms for a node's operations, populated from finished spans."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Registry
 
 FACTOR = 8
-"""The resolution of the recent durations, which keeps their quantiles within 4.4%."""
+"""Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""
 
 BATCH_SIZE = 500
-"""Durations are buffered and added to the histogram in batches of this size, which is faster."""
+"""Durations are added to the histogram in batches of this size, to reduce per-call overhead."""
 
 Labels = tuple[str, ...]
 
@@ -50,7 +50,7 @@ class SpanDurations(Histogram):
             self.flush()
 
     def flush(self) -> None:
-        """Move the buffered durations into the histogram and the recent durations."""
+        """Merge the buffered durations into both the cumulative and the recent distributions."""
         new, self._new = self._new, defaultdict(list)
         for (name, error), durations in new.items():
             outcome = error or "ok"

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 NAMES_MAX = 4096
-"""How many node names a `DiagnosticConverter` caches. Any further nodes are logged by ID."""
+"""The capacity of the node name cache. Once it is full, new nodes are logged by ID."""
 
 ITEMS_MAX = 16
 """Text output truncates lists to this many items and appends `+n`. JSON output is complete."""
@@ -47,7 +47,7 @@ def record_of(source: str, event: object) -> LogRecord | None:
     if logged_as is None or not isinstance(event, msgspec.Struct):
         return None
     level, name = logged_as
-    # Losing in-memory data is harmless if none of it belongs to the application.
+    # Downgrade the loss of in-memory data to `info` if no application data was affected.
     level = level if getattr(event, "application_data", True) else "info"
     return record(level, f"{source}.{name}", _fields(event))
 
@@ -65,7 +65,7 @@ class DiagnosticConverter:
             return None
         fields = found.fields
         if "node" in fields and "name" in fields:
-            # A member has joined. Log both its ID and its name here, and only the name afterwards.
+            # A member has joined. Log both its ID and its name; later events only show the name.
             if len(self._names) < NAMES_MAX:
                 self._names[fields["node"]] = fields["name"]
             return found
@@ -87,7 +87,7 @@ def _fields(event: msgspec.Struct) -> dict[str, Any]:
         if isinstance(value, msgspec.Struct) and type(value).__str__ is object.__str__:
             fields |= _fields(value)
         else:
-            # Drop the suffix, because the converter replaces the ID with the node's name.
+            # Log `node_id` as `node`, because the converter replaces the ID with the node's name.
             fields["node" if name == "node_id" else name] = value
     return fields
 
@@ -107,7 +107,7 @@ def _to_primitive(value: Any) -> Any:
 
 
 def safe_str(value: Any) -> str:
-    """Return `str(value)` as valid Unicode, or a placeholder if that raises."""
+    """Return `str(value)` as valid Unicode, or a placeholder if the conversion fails."""
     try:
         text = str(value)
     except Exception as error:

@@ -23,7 +23,7 @@ from microos._telemetry.log_record import safe_str
 from microos._telemetry.metric_registry import NAME, MetricFamily, Registry, Sample, registry
 
 OVERFLOW = "overflow"
-"""The value of every label in the catch-all series that takes over at the cardinality limit."""
+"""The label value of the catch-all series that is used once a metric hits its cardinality limit."""
 
 START_TIME_NS = time.time_ns()
 """The start time of cumulative metrics, as Unix time in nanoseconds."""
@@ -35,7 +35,8 @@ _lock = threading.RLock()
 interrupt the thread that holds it.
 """
 
-# Hold the lock across a fork. If another thread held it, it would stay locked in the child.
+# Acquire the lock before forking. If another thread held it during the fork, it would remain locked
+# forever in the child.
 os.register_at_fork(
     before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
 )
@@ -148,7 +149,7 @@ class HistogramSeries:
 
     def __init__(self) -> None:
         self._distribution = Distribution()
-        """Direct access bypasses the lock, so it is only safe if one thread owns the series."""
+        """Accessing this directly bypasses the lock, which is only safe from a single thread."""
 
     def observe(self, value: float) -> None:
         """Record an observation.
@@ -180,8 +181,8 @@ class HistogramSeries:
 class Timer:
     """A context manager that records the duration of its block in a histogram, in seconds.
 
-    `Histogram.time` and `HistogramSeries.time` return one. The duration is recorded even if the
-    block raises an exception.
+    Timers are created by `Histogram.time` and `HistogramSeries.time`. The duration is recorded even
+    if the block raises an exception.
 
     Args:
         series: The histogram series to record the duration in.
@@ -213,8 +214,8 @@ class Metric(Generic[S]):
     """A named metric with one time series for each combination of label values.
 
     Args:
-        name: The metric name, made of letters, digits and underscores. By convention it ends with
-            the unit, such as `_seconds` or `_bytes`.
+        name: The metric name, consisting of letters, digits and underscores. By convention it ends
+            with the unit, such as `_seconds` or `_bytes`.
         help: One sentence that describes what is measured.
         labels: A sequence of label names, or a mapping from names to default values, such as
             `{"shop": "berlin"}`. By default, the metric has no labels.
@@ -244,7 +245,7 @@ class Metric(Generic[S]):
                 "label names are the third argument"
             )
         if name.endswith("_total") and self.kind != "counter":
-            raise ValueError(f"metric {name!r}: only counters may end with _total; rename it")
+            raise ValueError(f"metric {name!r}: only counter names may end with _total")
         if "le" in labels or len({*labels}) < len(labels):
             raise ValueError(
                 f"metric {name!r}: the labels {list(labels)} contain a duplicate or `le`, which "
@@ -261,7 +262,7 @@ class Metric(Generic[S]):
         self.name = name.removesuffix("_total") if self.kind == "counter" else name
         """The metric name. For a counter, it excludes the `_total` suffix."""
         self.help = help
-        """What the metric measures."""
+        """A description of what the metric measures."""
         self.label_names = tuple(labels)
         """The label names, in order."""
         self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
@@ -273,7 +274,7 @@ class Metric(Generic[S]):
                     f"metric {name!r} is already declared as a {known.kind} with the labels "
                     f"{list(known.label_names)}; choose another name"
                 )
-            # The declaring module was reloaded, as happens in notebooks, so share the series.
+            # The declaring module was reloaded (common in notebooks), so reuse the existing series.
             self._series = known._series
         if len(self._defaults) == len(labels):
             self.labels()
@@ -281,8 +282,9 @@ class Metric(Generic[S]):
     def labels(self, *values: object, **named: object) -> S:
         """Return the series for a combination of label values, creating it if necessary.
 
-        On hot paths, keep the series instead of looking it up each time. Once a metric has 1,000
-        series, all new combinations share a single series whose labels are `overflow`.
+        On hot paths, cache the returned series instead of looking it up on every update. Once a
+        metric has 1,000 series, all new combinations share a single series whose labels are
+        `overflow`.
 
         Args:
             values: The label values, in the order of `label_names`. They are converted to strings.
@@ -344,7 +346,7 @@ class Counter(Metric[CounterSeries]):
     Prometheus exposes it with the suffix `_total`. Counters are thread-safe.
 
     Args:
-        name: The metric name, made of letters, digits and underscores.
+        name: The metric name, consisting of letters, digits and underscores.
         help: One sentence that describes what is counted.
         labels: A sequence of label names, or a mapping from names to default values, such as
             `{"shop": "berlin"}`. By default, the counter has no labels.
@@ -365,7 +367,9 @@ class Counter(Metric[CounterSeries]):
     _new_series = CounterSeries
 
     def inc(self, amount: float = 1.0) -> None:
-        """Increment a counter that has no labels, or has a default for each of them.
+        """Increment the counter.
+
+        If the counter has a label without a default value, call `labels(...).inc()` instead.
 
         Args:
             amount: A non-negative number to add. Defaults to 1.
@@ -380,11 +384,11 @@ class Gauge(Metric[GaugeSeries]):
     """A metric that can go up and down, such as the length of a queue.
 
     Gauges are thread-safe. `set`, `inc` and `dec` raise `ValueError` if the gauge has a label
-    without a default; select a series with `labels` first.
+    without a default; in that case, select a series with `labels` first.
 
     Args:
-        name: The metric name, made of letters, digits and underscores. By convention it ends with
-            the unit, such as `_bytes`.
+        name: The metric name, consisting of letters, digits and underscores. By convention it ends
+            with the unit, such as `_bytes`.
         help: One sentence that describes what is measured.
         labels: A sequence of label names, or a mapping from names to default values. By default,
             the gauge has no labels.
@@ -437,12 +441,12 @@ class Histogram(Metric[HistogramSeries]):
     Histograms are thread-safe.
 
     Args:
-        name: The metric name, made of letters, digits and underscores. By convention it ends with
-            the unit, such as `_seconds` or `_bytes`.
+        name: The metric name, consisting of letters, digits and underscores. By convention it ends
+            with the unit, such as `_seconds` or `_bytes`.
         help: One sentence that describes what is measured.
         labels: A sequence of label names, or a mapping from names to default values. By default,
             the histogram has no labels.
-        between: The `(low, high)` range that the buckets exposed to Prometheus cover, with one
+        between: The `(low, high)` range covered by the buckets exposed to Prometheus, with one
             bucket per power of two. Defaults to 0.1 ms to 30 s, or 64 bytes to 1 GiB if the name
             ends with `_bytes`.
         registry: The registry to add the histogram to. Defaults to the process-wide one.
@@ -480,7 +484,9 @@ class Histogram(Metric[HistogramSeries]):
         super().__init__(name, help, labels, registry=registry)
 
     def observe(self, value: float) -> None:
-        """Record an observation in a histogram that has no labels, or a default for each of them.
+        """Record an observation.
+
+        If the histogram has a label without a default value, call `labels(...).observe()` instead.
 
         Args:
             value: A finite number, in the metric's unit.

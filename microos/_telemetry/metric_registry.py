@@ -1,4 +1,4 @@
-"""The metric registry of a process or a node, and the snapshots that it produces."""
+"""Metric registries, and the snapshots that they produce when metrics are collected."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Registry:
     def set_labels(self, **labels: object) -> None:
         """Set constant labels that are added to every metric. Call this once, at startup.
 
-        A metric that declares a label of the same name keeps its own values.
+        If a metric declares a label with the same name, the metric's own label takes precedence.
 
         Args:
             labels: Label names and values, such as `region="eu"`. Values are converted to strings.
@@ -116,7 +116,7 @@ class Registry:
         return msgspec.structs.replace(family, label_names=names, samples=samples)
 
     def _add(self, metric: Collector) -> Any:
-        """Register and return `metric`, or return the metric that already has its name."""
+        """Register and return `metric`, or return the existing metric with the same name."""
         with self._lock:
             return self._metrics.setdefault(metric.name, metric)
 

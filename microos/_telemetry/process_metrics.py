@@ -23,7 +23,8 @@ _PAGE, _TICKS = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 class _GcPauses:
     """A `gc` callback that adds up the time spent in garbage collection.
 
-    It uses a plain float because a collection can start while this thread is updating a histogram.
+    The total is a plain float rather than a histogram, because garbage collection can interrupt a
+    thread in the middle of a histogram update.
     """
 
     def __init__(self) -> None:

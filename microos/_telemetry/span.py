@@ -44,15 +44,16 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str
     """The span ID, 16 hex digits."""
     kind: str
-    """`call`, `attempt`, `handler`, `publish`, `store`, `config`, `lock`, `commit` or `span`;
-    `server` for an HTTP request; or, for a span from OpenTelemetry, its span kind in lowercase.
+    """The span kind. It is one of `call`, `attempt`, `handler`, `publish`, `store`, `config`,
+    `lock`, `commit`, `span` and `server` (an HTTP request). OpenTelemetry spans use their own kind,
+    in lowercase.
     """
     name: str
     """The name of the operation. For a call, this is `service.function`."""
     node: str
     """The name of the node that recorded the span."""
     service: str
-    """The service that the span is attributed to, or an empty string if the node has none."""
+    """The service that the span is attributed to, or an empty string if the node hosts none."""
     time: float
     """The start time, as Unix time on the recording node's clock."""
     duration: float

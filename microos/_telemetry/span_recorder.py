@@ -12,8 +12,8 @@ The current span is stored in a context variable, so any span started inside its
 child, including spans in tasks and threads that the block starts.
 
 A node buffers its most recent spans in memory and doesn't send them anywhere by default. A trace is
-retained if one of its spans failed or was slow, if it was sampled, or if the application asks for
-it. `trace/_traces.py` stores the retained traces.
+retained if one of its spans failed or was slow, if it was sampled, or if the application calls
+`OpenSpan.keep`. `trace/_traces.py` stores the retained traces.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
 
 
 class CallAttempt(msgspec.Struct, frozen=True, gc=False):
-    """One attempt of a call. It is stored on the call's span, and expanded when that is read."""
+    """One attempt of an RPC call. It is converted to a child span when the trace is read."""
 
     id: int
     node: str
@@ -115,7 +115,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """A span in progress, as returned by `microos.span`.
 
     Use it as a context manager: it is the current span inside the block, and ends when the block
-    exits. Assign to an item to set a field.
+    exits. Use `span[name] = value` to set a field.
 
     Example:
         >>> with microos.span("checkout", order="o-1") as span:
@@ -140,9 +140,9 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """The type and message of the exception that ended the span, or an empty string."""
     _events: tuple[SpanEvent, ...] = ()
     _node: str = ""
-    """The node that responded, if the first attempt succeeded and thus spans the whole call."""
+    """The node that responded. Only set if the call succeeded on its first attempt."""
     _attempts: tuple[CallAttempt, ...] = ()
-    """All attempts, if the first one failed or was hedged."""
+    """Every attempt of the call. Only set if the first attempt failed or was hedged."""
     _token: Token[OpenSpan | None] | None = None
     _other_token: Any = None
 
@@ -150,7 +150,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         return f"<OpenSpan {self.name}>"
 
     def __setitem__(self, name: str, value: Any) -> None:
-        """Set a field. Anything but a number, a boolean or None is converted to a string."""
+        """Set a field. Values other than numbers, booleans and None are converted to strings."""
         self._fields = {**self._fields, safe_str(name): to_field_value(value)}
 
     def event(self, text: str) -> None:
@@ -166,7 +166,10 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             self._events = (*self._events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
-        """Store this trace even if it isn't slow, failed or sampled. `trace.rate` still applies."""
+        """Retain this trace even if it wasn't slow, failed or sampled.
+
+        The `trace.rate` limit still applies.
+        """
         self._trace.is_retained = True
 
     def _encode_context(self, attempt: int) -> bytes:
@@ -175,7 +178,9 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         return _caller.pack(trace.id, self._id + attempt, trace.is_sampled)
 
     def _record_attempt(self, number: int, node: str, took: float, error: str) -> None:
-        """Record a finished attempt. If the first attempt succeeds, setting `_node` is enough.
+        """Record a finished call attempt.
+
+        For a call that succeeds on its first attempt, callers can simply set `_node` instead.
 
         Args:
             number: The attempt number, starting at 1.
@@ -197,7 +202,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         if len(recorder.new) >= BLOCK_SIZE:
             recorder.complete_block()
         if self._parent == trace.parent:
-            # Don't keep the headers alive for as long as the buffered span.
+            # Release the headers, since the span may remain in the buffer for a long time.
             trace.propagated = EMPTY
             is_notable = trace.is_retained or took >= recorder.slow
             if (is_notable or trace.is_sampled) and self._kind not in NON_REQUEST_KINDS:
@@ -206,11 +211,11 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             self._durations.add(self.name, self.error, took)
 
     def _describe(self, error: BaseException) -> str:
-        """Format an error for the span, and retain the trace if the error is a real failure."""
+        """Describe `error`, and retain the trace unless it is a cancellation or a rejection."""
         error = unwrap_group(error)
         if not isinstance(error, Exception):
             return CANCELLED  # This includes KeyboardInterrupt and SystemExit.
-        if not isinstance(error, RejectedError):  # A rejection is the caller's fault.
+        if not isinstance(error, RejectedError):  # Rejections are client errors.
             self._trace.is_retained = True
         return f"{type(error).__name__}: {safe_str(error)}"[: limits.SPAN_TEXT_MAX]
 
@@ -261,27 +266,27 @@ class SpanRecorder:
         self.synchronize()
         self._random = random
         self._ids = count(random.getrandbits(54) * IDS_PER_SPAN, IDS_PER_SPAN)
-        """Generates span IDs. They only have to be unique within a trace, so a counter will do."""
+        """Generates span IDs. A counter suffices, since IDs need only be unique per trace."""
         self._sampled_below = int(settings.sample * SAMPLE_RANGE)
         self.slow = settings.slow
         self.node = ""
         """The node's name."""
         self.service = ""
-        """The node's first service, to which all spans except those of handlers are attributed."""
+        """The node's first service. All spans except handler spans are attributed to it."""
         self.new: list[OpenSpan] = []
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
         """The completed blocks, oldest first."""
         self.retained: dict[str, list[Span]] = {}
-        """Retained traces and their spans so far, until `trace/_traces.py` takes them."""
+        """The spans of retained traces, by trace ID, until `trace/_traces.py` picks them up."""
         self.dropped = 0
-        """The number of traces that should have been retained but exceeded the limits."""
+        """The number of traces that were dropped because of the rate limit or a full queue."""
         self._rate = settings.rate
         self._allowed = float(BURST if settings.rate else 0)
         self._counted_at = now()
 
     def synchronize(self) -> None:
-        """Update the wall clock offset. Call this every second, since the clock may be adjusted."""
+        """Recompute the wall clock offset. Call this every second to track clock adjustments."""
         self.clock_offset = self._wall() - self.now()
         """The wall clock's offset from `now`, in seconds."""
 
@@ -361,8 +366,8 @@ class SpanRecorder:
         """Queue a trace for storage, subject to the rate limit.
 
         Args:
-            is_sample: Whether the trace was merely sampled. Half of the burst is reserved for
-                failed and slow traces.
+            is_sample: Whether the trace was selected only by sampling. Such traces can't use the
+                last half of the token bucket, which is reserved for failed and slow traces.
         """
         now, id = self.now(), trace.hex()
         self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
@@ -380,7 +385,7 @@ class SpanRecorder:
         self.retained[id] = self.read([id])
 
     def read(self, traces: Collection[str]) -> list[Span]:
-        """Return the spans of `traces`. Over the limit, failed and root spans take priority."""
+        """Return the spans of `traces`. If there are too many, prefer failed and root spans."""
         ids = {bytes.fromhex(trace): None for trace in traces}
         found = [
             span
@@ -441,7 +446,7 @@ class SpanRecorder:
         return next((span for span in spans if span._parent == outer._id), None)
 
     def _finished_spans(self, span: OpenSpan) -> Iterator[Span]:
-        """Yield the finished form of a span, followed by one span for each of its attempts."""
+        """Convert an `OpenSpan` to a `Span`, and yield it followed by one span per call attempt."""
         trace = span._trace
         service = self.service
         if span._kind == "handler":
@@ -489,7 +494,7 @@ class SpanRecorder:
 
 
 Block = tuple[set[bytes], list[OpenSpan]]
-"""A set of trace IDs and their spans. The set lets a lookup skip most blocks."""
+"""A batch of spans and the set of their trace IDs, which lets lookups skip most blocks."""
 
 
 def _block(spans: list[OpenSpan]) -> Block:
@@ -497,13 +502,13 @@ def _block(spans: list[OpenSpan]) -> Block:
 
 
 class ExternalTracer(Protocol):
-    """Another tracing library in this process (`trace/_otel.py`)."""
+    """The interface to another tracing library in this process (see `trace/_otel.py`)."""
 
     def parent(self) -> RemoteParent | None:
-        """Return its current span."""
+        """Return the external tracer's current span, if any."""
 
     def enter(self, span: OpenSpan) -> object:
-        """Make `span` its current span, and return a token to pass to `leave`."""
+        """Activate `span` in the external tracer, and return a token to pass to `leave`."""
 
     def leave(self, token: Any) -> None: ...
 
@@ -513,24 +518,24 @@ _current: ContextVar[OpenSpan | None] = ContextVar("microos_span", default=None)
 external_tracer: ExternalTracer | None = None
 
 recorders: list[SpanRecorder] = []
-"""The recorders of all open nodes. The first also gets the spans that belong to no node."""
+"""The recorders of all open nodes. The first one also records spans that aren't tied to a node."""
 
 _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSettings())
 
 
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:
-    """Return a new span, which measures the `with` block that you use it in.
+    """Create a span that measures the duration of a `with` block.
 
-    The span is a child of the current span, or starts a new trace if there is none. It can't be
-    read back unless a node is open.
+    The span is a child of the current span, or starts a new trace if there is none. Spans can only
+    be queried later if a node is open when they are created.
 
     Args:
-        name: The name of the operation, such as `checkout`. Use the same name for all requests of a
-            kind, and put the details into `fields`.
+        name: The name of the operation, such as `checkout`. Use a low-cardinality name, and put
+            request-specific details in `fields`.
         parent: The headers of an incoming HTTP request, to continue the client's trace instead of
             the current one. Defaults to None.
-        fields: Attributes of this particular request, such as an order ID. Anything but a number, a
-            boolean or None is converted to a string.
+        fields: Attributes of this particular request, such as an order ID. Values other than
+            numbers, booleans and None are converted to strings.
 
     Example:
         >>> with microos.span("checkout", order="o-1") as span:
@@ -555,10 +560,11 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
 def internal_work() -> Iterator[None]:
     """Hide the spans created in a block from trace searches.
 
-    The web console polls continuously, and its requests would crowd out the application's.
+    The web console polls continuously, and its requests would otherwise crowd out the application's
+    traces.
     """
     outer = _current.get()
-    if outer is not None:  # The application traces its HTTP requests.
+    if outer is not None:  # The tracing middleware has already started a request span.
         outer._kind = INTERNAL
         yield
         return
@@ -568,7 +574,7 @@ def internal_work() -> Iterator[None]:
 
 
 def is_in_trace() -> bool:
-    """Return whether a new span might join an existing trace."""
+    """Return whether a span is active or an external tracer could supply a parent span."""
     return _current.get() is not None or external_tracer is not None
 
 

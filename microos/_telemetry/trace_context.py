@@ -35,7 +35,7 @@ EMPTY: Mapping[str, str] = {}
 
 
 class RemoteParent(msgspec.Struct, frozen=True):
-    """The span in another process that caused a request."""
+    """The parent span of an incoming request, which was recorded in another process."""
 
     trace: bytes
     """The trace ID."""
@@ -46,10 +46,10 @@ class RemoteParent(msgspec.Struct, frozen=True):
 
 
 def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
-    """Extract the parent span from request headers, or return None if they have no valid one.
+    """Extract the parent span from request headers, or return None if it is missing or invalid.
 
     Args:
-        headers: Names must be lowercase, and repeated headers joined with commas.
+        headers: The request headers, with lowercase names and repeated headers joined by commas.
     """
     text = headers.get("traceparent")
     if text is None:

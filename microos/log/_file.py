@@ -1,8 +1,8 @@
 """A log file that rotates by size and age, and has a single writer process.
 
 `logging.handlers` takes care of renaming the backups and of reopening a file that logrotate has
-moved. It doesn't support multiple processes, so the first process locks the file and the others add
-their process ID to the name.
+moved. That module doesn't support multiple writers, so the first process locks the file, and any
+other process writes to a separate file with its process ID in the name.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ WATCH_INTERVAL = 1.0
 
 
 class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
-    """A destination for formatted lines, which opens its file lazily.
+    """A rotating log file that accepts preformatted lines and is opened lazily.
 
     It provides `write` instead of `emit`, which would format each record twice, swallow errors, and
     leave half a line behind when the disk fills up.
@@ -48,7 +48,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         return self.baseFilename
 
     def _open(self) -> Any:
-        # The stream is unbuffered, so that a forked child has nothing to write a second time.
+        # Disable buffering, or a forked child would inherit pending data and write it again.
         stream = open(self._path, "ab", buffering=0)  # noqa: SIM115
         self._is_regular = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
         try:
@@ -68,7 +68,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         return stream
 
     def _remove_stale_files(self) -> None:
-        """Delete the files of other processes that are older than the oldest possible backup."""
+        """Delete other processes' log files that are older than the backup retention period."""
         cutoff = time.time() - BACKUP_COUNT * self._age_max
         for file in self._path.parent.glob(f"{glob.escape(self._path.stem)}.[0-9]*"):
             with suppress(OSError):
@@ -80,7 +80,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         self.stream = self.stream or self._open()
 
     def write(self, data: bytes) -> None:
-        """Append all of `data`, or raise `OSError` and leave none of it in the file."""
+        """Append all of `data`. On failure, roll back the partial write and raise `OSError`."""
         self.open()
         if self._is_regular and (now := time.monotonic()) >= self._next_watch:
             self._next_watch = now + WATCH_INTERVAL

@@ -3,7 +3,7 @@
     12:00:00.123 info    shop: order placed order=o-1 total=995
     {"@timestamp":"2026-01-02T12:00:00.123Z","log.level":"info","message":"order placed",...}
 
-Both also handle plain `logging` records and those from structlog.
+Both formatters also accept plain `logging` records and structlog records.
 
 Source: Elastic Common Schema 1.6, as written by the ecs-logging library.
 """
@@ -43,7 +43,7 @@ SPAN = "microos_span"
 """The record attribute that holds the IDs of the trace and span in which it was logged."""
 
 IDENTITY = "microos_identity"
-"""The record attribute that holds a snapshot of `identity`, so that all outputs agree on it."""
+"""The record attribute that holds a copy of `identity`, so that all outputs log the same values."""
 
 STANDARD_ATTRIBUTES = {
     *vars(logging.makeLogRecord({})),
@@ -105,7 +105,7 @@ def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
             return record
     event = message_of(record)
     fields = {key: _snapshot_value(value) for key, value in event.fields.items()}
-    # The `copy` module doesn't work during interpreter shutdown.
+    # Copy by hand, because the `copy` module doesn't work during interpreter shutdown.
     copied = object.__new__(logging.LogRecord)
     copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
@@ -134,7 +134,7 @@ class ConsoleFormatter(logging.Formatter):
         self._has_date = has_date
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, followed by the traceback if there is one."""
+        """Return the formatted line, followed by the traceback if the record has one."""
         milliseconds = f"{int(record.msecs):03}"
         if self._has_date:
             clock = time.strftime(f"%Y-%m-%dT%H:%M:%S.{milliseconds}Z", time.gmtime(record.created))
@@ -181,7 +181,7 @@ class EcsFormatter(logging.Formatter):
         }
         if record.process is None:  # Lines fetched from other nodes have no process ID.
             del line["process.pid"]
-        if record.lineno:  # A node's own events have no source location.
+        if record.lineno:  # Diagnostic events have no source location.
             line["log.origin.file.name"] = record.filename
             line["log.origin.file.line"] = record.lineno
             line["log.origin.function"] = record.funcName
@@ -221,7 +221,7 @@ def _encode_line(line: dict[str, Any]) -> str:
         longest = max(line, key=lambda key: len(line[key]) if isinstance(line[key], str) else 0)
         if isinstance(line[longest], str) and len(line[longest]) > TEXT_MAX:
             line[longest] = f"{line[longest][: len(line[longest]) // 2]}…"
-        else:  # There are too many fields.
+        else:  # No string is long enough to shorten, so drop half of the fields.
             line = dict(list(line.items())[: len(line) // 2])
         text = msgspec.json.encode(line).decode()
     return text

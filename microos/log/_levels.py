@@ -1,6 +1,7 @@
 """Temporary, cluster-wide overrides of logger levels.
 
-The overrides are stored in the config, so nodes that start later pick them up as well.
+The overrides are stored in the replicated config store, so nodes that start later pick them up as
+well.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def _apply(levels: Mapping[str, str]) -> None:
 
 
 def _rules_of(value: Any) -> Rules:
-    """Parse a config value, ignoring invalid content, since it can also be edited directly."""
+    """Parse the overrides document. Users can edit it directly, so ignore invalid content."""
     try:
         rules = msgspec.convert(value or {}, dict[str, LevelRule])
     except msgspec.ValidationError:

@@ -40,14 +40,15 @@ BURST = 200
 """The number of messages that a call site may log in a burst."""
 
 CALL_SITES_MAX = 10_000
-"""The number of call sites to track. Only generated code has more."""
+"""The maximum number of call sites to track. Only generated code should reach this limit."""
 
 EXIT_TIMEOUT = 3.0
 """Seconds that `fatal` waits for the handlers to flush before it exits."""
 
 _context: ContextVar[tuple[dict[str, Any], ...]] = ContextVar("microos_log_fields", default=())
-"""The fields of the enclosing `context` blocks, outermost first. Each block clears its dict on
-exit.
+"""The fields of the enclosing `context` blocks, outermost first.
+
+Each block clears its own dictionary when it exits.
 """
 
 
@@ -122,8 +123,8 @@ def _admit_call_site(frame: FrameType) -> CallSite | None:
             _call_sites.clear()
         call_site = _call_sites[key] = CallSite(frame)
     now = monotonic()
-    # This is the generic cell rate algorithm, which represents a token bucket by the time at which
-    # it is full. The half token allows for rounding errors.
+    # This is the generic cell rate algorithm (GCRA), which stores only the time at which the token
+    # bucket will be full again. The extra half token absorbs floating-point rounding errors.
     if call_site.full_at < now:
         call_site.full_at = now
     elif call_site.full_at > now + (BURST - 0.5) * _interval:
@@ -134,7 +135,7 @@ def _admit_call_site(frame: FrameType) -> CallSite | None:
 
 
 class FastLogRecord(logging.LogRecord):
-    """A `logging` record with the standard attributes that takes a third of the time to create."""
+    """A drop-in replacement for `logging.LogRecord` that is three times as fast to create."""
 
     def __init__(
         self,
@@ -170,7 +171,7 @@ class FastLogRecord(logging.LogRecord):
 
 _started = time()
 _process = os.getpid()
-"""The cached process ID. The system call would account for a tenth of the cost of logging."""
+"""The process ID, cached because calling `os.getpid` would add about 10% to each log call."""
 
 
 def _continue_in_child() -> None:
@@ -280,8 +281,8 @@ class Logger:
         """Log a message at level `critical`, flush the log, and terminate the process.
 
         This works from any thread or task because it exits with `os._exit`. As a result, `finally`
-        clauses and `atexit` handlers don't run, and other nodes see a crash. Flushing is limited to
-        three seconds. To log a message and carry on, use `critical`.
+        clauses and `atexit` handlers don't run, and other nodes treat the exit as a crash. Flushing
+        is limited to three seconds. To log a message without exiting, use `critical`.
 
         Args:
             text: The message, optionally with `%` placeholders.
@@ -313,7 +314,7 @@ class Logger:
             error = sys.exc_info()
         if arguments:
             text = format_message(text, arguments)
-        elif type(text) is not str:  # For example, an exception.
+        elif type(text) is not str:  # The caller passed another object, such as an exception.
             text = safe_str(text)
         inherited: dict[str, Any] = {}
         for block in _context.get():
@@ -335,7 +336,7 @@ def _flush_outputs() -> None:
     logging.shutdown()
     # After `dictConfig`, `shutdown` skips the handlers that were created before it.
     for output in (sys.stdout, sys.stderr, *logging.getLogger().handlers):
-        with suppress(Exception):  # It may be closed, or have been replaced by an arbitrary object.
+        with suppress(Exception):  # The stream may be closed or replaced by an arbitrary object.
             output.flush()
 
 
@@ -350,10 +351,11 @@ def get(name: str) -> Logger:
 
 @contextmanager
 def context(**fields: Any) -> Iterator[None]:
-    """Return a context manager that adds fields to every message logged in its block and tasks.
+    """Return a context manager that adds fields to every message logged inside its block.
 
-    The fields are removed when the block exits, even in tasks that outlive it, because ASGI servers
-    can start a connection's next request in a copy of the previous request's context.
+    Tasks started in the block inherit the fields, but only until the block exits. This prevents
+    fields from leaking between requests, because ASGI servers can start a connection's next request
+    in a copy of the previous request's context.
 
     Args:
         fields: The fields to add. They override those of enclosing blocks.
@@ -368,6 +370,6 @@ def context(**fields: Any) -> Iterator[None]:
         yield
     finally:
         fields.clear()
-        # The block exited in a different context, as in FastAPI's thread pool.
+        # `reset` fails if the block exits in a different context, as in FastAPI's thread pool.
         with suppress(ValueError):
             _context.reset(token)

@@ -75,20 +75,20 @@ class Logs(Handle):
 
         Each process buffers its last 1,000 lines in memory. The buffer holds everything that the
         process logs if it has called `microos.log.setup()`, and only the node's own events
-        otherwise. The filters are combined, and an empty string disables a filter. Cancelling a
-        read has no side effects.
+        otherwise. A line must match all filters, and an empty string disables a filter. Cancelling
+        a read has no side effects.
 
         Args:
             service: Only query the nodes that host this service.
             node: Only query the node with this name.
             level: The minimum level. Defaults to `info`.
             text: Only return lines whose message, fields or traceback contain this substring.
-            trace: Only return lines that were logged within a trace whose ID starts with this.
+            trace: Only return lines that were logged within a trace whose ID has this prefix.
             after: A cursor for following the log. It maps node names to the `time` of the last line
                 that you have seen from each, and only later lines are returned.
             limit: The maximum number of lines, from 1 to 1,000. Defaults to 100.
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
 
         Raises:
             ValueError: If `level` or `limit` is invalid, or no node hosts `service`.

@@ -1,14 +1,14 @@
-"""Writes the log of a process without blocking it.
+"""Non-blocking log output for the whole process.
 
                        ┌─▶ sender ─▶ standard error (standard output for `microos-node`)
     record ─▶ handler ─┼─▶ sender ─▶ file
                        └─▶ sender ─▶ in-memory buffer for `node.logs`
 
-Each output has its own `BackgroundSender`. If one hangs or its disk is full, only that output drops
-lines, and its next line says how many.
+Each output has its own `BackgroundSender`. If an output hangs or its disk is full, only that output
+drops lines, and it logs the number of dropped lines once it recovers.
 
-Logging takes no lock that a signal handler or a forked child could find held: the queues have none,
-and the outputs bypass Python's buffers.
+Logging can't deadlock in a signal handler or a forked child, because the queues need no locks and
+the outputs bypass Python's buffered I/O.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class StandardStream:
     """
 
     def __init__(self, descriptor: int | None, name: str) -> None:
-        # The application may close the original descriptor and open another file in its place.
+        # Duplicate the descriptor, because the application may close the original and the number
+        # could then be reused for another file.
         self._descriptor = -1 if descriptor is None else os.dup(descriptor)
         self._name = name
         self._is_torn = False
@@ -63,7 +64,10 @@ class StandardStream:
         return self._name
 
     def write(self, data: bytes) -> None:
-        """Write all of `data`, or raise `OSError`. A truncated line is terminated first."""
+        """Write all of `data`, or raise `OSError`.
+
+        If the previous write was incomplete, a newline is written first to terminate its line.
+        """
         if self._is_torn:
             data = b"\n" + data
         while data:
@@ -113,15 +117,15 @@ class LogOutput:
     def _report_failure(self, error: Exception) -> None:
         reason = getattr(error, "strerror", None) or repr(error)
         message = f"microos.log: cannot write the log to {self.destination}: {reason}\n"
-        # Standard error may be closed or replaced. Its buffer is bypassed because Python would
-        # retry a failed write at exit, and change the exit code.
+        # Standard error may be closed or replaced. Bypass its buffer, because Python would
+        # otherwise retry the failed write at exit and change the process's exit code.
         with suppress(Exception):
             os.write(sys.stderr.fileno(), message.encode())
 
     def _detach_from_parent(self) -> None:
         self._reported_drops = 0
         if isinstance(self.destination, RotatingLogFile):
-            self.destination.close()  # The child's first line opens a file of its own.
+            self.destination.close()  # The child opens its own file on its first write.
 
 
 def _warning(message: str, **fields: Any) -> logging.LogRecord:
@@ -130,12 +134,12 @@ def _warning(message: str, **fields: Any) -> logging.LogRecord:
 
 
 def _add_to_buffer(record: logging.LogRecord) -> None:
-    if record.name != NODE_LOGGER:  # `log_node_event` has added it already.
+    if record.name != NODE_LOGGER:  # `log_node_event` has already buffered the node's own events.
         recent.add(record)
 
 
 class BackgroundHandler(logging.Handler):
-    """Passes records to the outputs and to the in-memory buffer, and never waits for them."""
+    """A non-blocking handler that queues records for the outputs and the in-memory buffer."""
 
     def __init__(self, outputs: Sequence[LogOutput]) -> None:
         super().__init__()
@@ -156,7 +160,7 @@ class BackgroundHandler(logging.Handler):
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a record. Critical ones are urgent, so that the last line of `fatal` survives."""
+        """Queue a record. Critical records get extra queue space, so `fatal` messages survive."""
         record = snapshot_record(record)
         add_ids(record)
         is_urgent = record.levelno >= logging.CRITICAL
@@ -173,8 +177,8 @@ class BackgroundHandler(logging.Handler):
     def stop(self) -> None:
         """Write the queued lines, stop the threads, and close the outputs.
 
-        This isn't `close`, because `logging.config.dictConfig`, which uvicorn and Django call,
-        closes every handler without removing it.
+        This is deliberately not named `close`, because `logging.config.dictConfig`, which uvicorn
+        and Django call, closes every handler without removing it.
         """
         flush(self._senders)
         for output in self.outputs:
@@ -182,7 +186,7 @@ class BackgroundHandler(logging.Handler):
 
 
 def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
-    """Buffer a node's event for `node.logs` and, if `emit` is set, pass it to `logging`."""
+    """Buffer a diagnostic event for `node.logs` and, if `emit` is true, pass it to `logging`."""
     record = to_logging_record(event)
     add_ids(record)
     setattr(record, IDENTITY, identity.copy())
@@ -217,7 +221,7 @@ def setup(
             Defaults to `info`.
         console: Whether to write human-readable lines to standard error. Defaults to true.
         file: The path of a file to write ECS JSON to, or None (the default) for no file. If several
-            processes use the same path, all but the first add their process ID to it.
+            processes use the same path, all but the first add their process ID to the file name.
         fields: Constant fields to add to each line of the file, such as `{"service.name": "shop"}`.
             An open node adds `service.name`, `service.version` and `service.node.name`
             automatically.
@@ -226,7 +230,8 @@ def setup(
         age_max: The age in seconds at which the file is rotated. Defaults to one day.
         rate_max: The rate limit for each call site of a `microos.log` logger, in messages per
             second, after a burst of 200. Excess messages are dropped, and the next message from
-            that call site reports how many. Defaults to 100; `math.inf` disables the limit.
+            that call site reports the number of dropped messages. Defaults to 100; `math.inf`
+            disables the limit.
 
     Raises:
         ValueError: If `level` is unknown or `rate_max` is not positive.
@@ -269,7 +274,7 @@ def install(outputs: Sequence[LogOutput], level: int) -> None:
 
 
 def uninstall() -> None:
-    """Remove the handler that `install` added, after it has written the queued lines."""
+    """Remove the handler that `install` added, and flush its queued lines."""
     global _handler
     if _handler is not None:
         logging.getLogger().removeHandler(_handler)

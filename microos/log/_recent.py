@@ -82,7 +82,7 @@ class RecentLines:
         self._lines: deque[tuple[int, LogLine | logging.LogRecord]] = deque(
             maxlen=limits.LOG_RECENT_MAX
         )
-        """Pairs of level number and line. Small records are only converted when they are read."""
+        """(level number, line) pairs. Small records are converted to `LogLine` lazily, on read."""
 
     def add(self, record: logging.LogRecord) -> None:
         """Buffer a record. Its values must not be mutated afterwards."""
@@ -117,7 +117,7 @@ class RecentLines:
 
 
 def _is_small(record: logging.LogRecord) -> bool:
-    """Return whether a record is small enough to buffer as it is."""
+    """Return whether a record is small enough to buffer without truncation."""
     event: Any = record.msg
     if (
         record.exc_info
@@ -136,7 +136,7 @@ def _is_small(record: logging.LogRecord) -> bool:
 
 
 def take_newest(lines: Iterable[LogLine], limit: int) -> list[LogLine]:
-    """Take as many lines as fit in a response, and return them in reverse order."""
+    """Return as many of `lines` (given newest first) as fit in a response, oldest first."""
     found: list[LogLine] = []
     size = 0
     for line in lines:
@@ -148,7 +148,10 @@ def take_newest(lines: Iterable[LogLine], limit: int) -> list[LogLine]:
 
 
 def line_of(record: logging.LogRecord) -> LogLine:
-    """Convert a record to a `LogLine`, dropping the exception, which would keep many objects alive."""
+    """Convert a record to a `LogLine`.
+
+    Only the formatted traceback is kept, because the exception would keep its stack frames alive.
+    """
     event = message_of(record)
     fields: dict[str, Any] = {}
     left = limits.LOG_TEXT_MAX
@@ -170,7 +173,7 @@ def line_of(record: logging.LogRecord) -> LogLine:
 
 
 def format_line(line: LogLine, *, as_json: bool) -> str:
-    """Format a line from any node as that node's own outputs do, and add the node's name."""
+    """Format a `LogLine` like regular log output, adding the name of the node that logged it."""
     name = line.logger if as_json else f"{line.node} {line.logger}"
     event: Any = StructuredMessage(line.text, line.fields)
     record = logging.LogRecord(name, logging.NOTSET, "", 0, event, (), None)
@@ -192,4 +195,4 @@ def _truncate_value(value: Any) -> Any:
 
 
 recent = RecentLines()
-"""The buffer for this process. It holds node events and, after `setup`, all other records."""
+"""The process-wide buffer. It holds diagnostic events and, after `setup`, all other records."""

@@ -4,7 +4,7 @@
     later        3 points of 10 s ─▶ 30 s, 4 of these ─▶ 2 min, 6 ─▶ 12 min, 4 ─▶ 48 min
 
 Each node keeps the last 30 points at each resolution in memory, so its history is lost on restart.
-That takes less than 2 MB on a node that calls 50 endpoints, and 30 kB on an idle one.
+The history uses less than 2 MB on a node that calls 50 endpoints, and 30 kB on an idle node.
 """
 
 from __future__ import annotations
@@ -40,13 +40,16 @@ HISTORY = "microos.history"
 """The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
 
 NAMES_MAX = 200
-"""The number of called endpoints that are tracked individually. The rest are aggregated."""
+"""The maximum number of endpoints to track individually. Calls to any others are aggregated."""
 
 KINDS = ("rpc", "handler", "kv", "commit")
-"""For each kind, the histogram `microos_KIND_duration_seconds` is sampled."""
+"""The operation kinds to sample. Each has a histogram named `microos_KIND_duration_seconds`."""
 
 LENGTHS = tuple(period // POINTS for period in PERIODS)
-"""The length of a point at each resolution, in seconds. Each is a multiple of the previous one."""
+"""The interval that one data point covers at each resolution, in seconds.
+
+Each interval is a multiple of the previous one.
+"""
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -61,16 +64,19 @@ _decode_query: Decoder[HistoryQuery] = Decoder(HistoryQuery)
 
 
 class PointStore:
-    """The data points at all resolutions. Complete ones are encoded, which saves 90% of memory."""
+    """Stores data points at all resolutions.
+
+    Completed points are stored as MessagePack, which reduces their memory use by 90%.
+    """
 
     def __init__(self) -> None:
         self._complete: tuple[dict[int, bytes], ...] = tuple({} for _ in LENGTHS)
-        """For each resolution, the encoded points keyed by their start in Unix time."""
+        """For each resolution, the encoded data points, keyed by their Unix start time."""
         self._begin = 0
         self._newest = HistoryPoint()
 
     def point_at(self, time: float) -> HistoryPoint:
-        """Return the point that covers the Unix time `time`, finalizing any earlier one."""
+        """Return the data point that covers the Unix time `time`, finalizing the previous point."""
         begin = _start_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
@@ -96,7 +102,10 @@ class PointStore:
                     long[begin] = msgspec.msgpack.encode(merged)
 
     def read(self, query: HistoryQuery) -> list[tuple[int, bytes]]:
-        """Return (start, point) pairs, using finer points where no coarse one exists yet."""
+        """Return (start time, data point) pairs for the requested period.
+
+        Recent intervals that haven't been downsampled yet are returned at a higher resolution.
+        """
         found: list[tuple[int, bytes]] = []
         after = self._begin - LENGTHS[0] if query.is_live else 0
         for number in range(PERIODS.index(query.period), -1, -1):
@@ -106,7 +115,7 @@ class PointStore:
 
 
 def _start_of(time: float, length: int) -> int:
-    """Return the start of the point that covers `time`."""
+    """Round `time` down to the start of its `length`-second interval."""
     return int(time // length) * length
 
 
@@ -128,7 +137,7 @@ class History(Handle):
         self._statistics = statistics
         self._points = PointStore()
         self._names: dict[str, None] = {}
-        """The called endpoints that are tracked individually."""
+        """The names of the outgoing endpoints that are tracked individually."""
         self._cpu = 0.0
         self._started = self._sampled = self._clock.now()
         kernel.calls.serve(HISTORY, self._handle_request)
@@ -143,10 +152,10 @@ class History(Handle):
 
         Args:
             period: The time window in seconds: 300 (the default), 900, 3600, 21600 or 86400.
-            is_live: If true, fetch only the last 10 to 20 seconds, which is much less data.
+            is_live: If true, fetch only the last 10 to 20 seconds, which transfers much less data.
                 Defaults to false.
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 0.8.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 0.8.
 
         Raises:
             ValueError: If `period` is not one of the supported values.

@@ -1,8 +1,8 @@
 """Implements `node.metrics`: this node's metrics, and their aggregation across the cluster.
 
 Cluster-wide counters stay monotonic across restarts, because nodes remember the final values of
-processes that have exited. Every request and response carries those values, so they outlive any
-individual node.
+processes that have exited. Those values are piggybacked on every metrics query and response, so
+they survive the loss of any single node.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from microos.gossip.members import MemberState
 from microos.metrics._traffic import service_of
 
 FINAL_REPORT_TIMEOUT = 0.5
-"""Seconds that a stopping node waits for the others to receive its final counter values."""
+"""Seconds that a node waits during shutdown for its peers to receive its final counter values."""
 
 METRICS = "microos.metrics"
 """The internal endpoint on which two nodes exchange their `MetricReport` for a metric."""
@@ -104,7 +104,7 @@ class EndpointCalls(msgspec.Struct, frozen=True):
     error: Distribution = msgspec.field(default_factory=Distribution)
     """Calls that failed, apart from those counted in `dropped`."""
     dropped: Distribution = msgspec.field(default_factory=Distribution)
-    """Calls that raised `UnavailableError`: no instance was available or accepted them."""
+    """Calls that raised `UnavailableError` because no instance was available or accepted them."""
 
 
 class ServiceCalls(msgspec.Struct, frozen=True):
@@ -129,7 +129,7 @@ class ServiceCalls(msgspec.Struct, frozen=True):
 class Metrics(Handle):
     """Node and cluster-wide metrics, available as `node.metrics`.
 
-    The coroutine methods only read, so they are safe to cancel.
+    The coroutine methods are read-only, so they are safe to cancel.
 
     Example:
         >>> signups = microos.metrics.Counter("signups", "New accounts.", ["plan"])
@@ -180,13 +180,13 @@ class Metrics(Handle):
 
         Args:
             name: The metric name, with or without the `_total` suffix.
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
             labels: Only include the series that have these label values.
 
         Raises:
-            ValueError: If no responding node has the metric, nodes disagree about its type, or it
-                lacks one of the labels.
+            ValueError: If no responding node has the metric, nodes disagree about its type, or the
+                metric lacks one of the given labels.
         """
         name = name.removesuffix("_total")
         families, missing = await self._exchange(name, timeout)
@@ -197,7 +197,7 @@ class Metrics(Handle):
         ]
         kinds = {family.kind for family in known}
         if len(kinds) > 1:
-            raise ValueError(f"metric {name!r} is a {' and a '.join(sorted(kinds))} on other nodes")
+            raise ValueError(f"metric {name!r} has conflicting types: {', '.join(sorted(kinds))}")
         if not known:
             raise ValueError(f"no node has the metric {name!r}; see node.metrics.collect()")
         unknown = labels.keys() - {label for family in known for label in family.label_names}
@@ -225,8 +225,8 @@ class Metrics(Handle):
 
         Args:
             service: The service name.
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
         """
         families, missing = await self._exchange("microos_rpc_duration_seconds", timeout)
         endpoints: dict[str, EndpointCalls] = {}

@@ -71,7 +71,8 @@ class OtlpExporter(PeriodicExporter):
     ) -> None:
         if endpoint and not endpoint.startswith(("http://", "https://")):
             raise ValueError(
-                f"the endpoint {endpoint!r} is not a URL; use one such as http://127.0.0.1:4318"
+                f"the endpoint {endpoint!r} is not a URL; expected an HTTP or HTTPS URL such as "
+                "http://127.0.0.1:4318"
             )
         super().__init__(endpoint or "the collector", interval, registry)
         self._url = f"{endpoint.rstrip('/')}/v1/metrics" if endpoint else None
@@ -80,7 +81,7 @@ class OtlpExporter(PeriodicExporter):
         self._sent_at = START_TIME_NS
 
     def _send(self, families: list[MetricFamily]) -> None:
-        """Export the current totals. The OTLP exporter does its own retries and error logging."""
+        """Export the current totals. The OTLP exporter handles retries and error logging itself."""
         now = time.time_ns()
         metrics = [self._metric(family, now) for family in families if family.samples]
         self._sent_at = now
@@ -96,7 +97,7 @@ class OtlpExporter(PeriodicExporter):
         exporter.shutdown()
 
     def _skip(self, families: list[MetricFamily]) -> None:
-        """Do nothing, because cumulative totals include what was counted before the fork."""
+        """Do nothing: values are cumulative, so the child also reports its pre-fork counts."""
 
     def _metric(self, family: MetricFamily, now: int) -> otel.Metric:
         points: list[Any] = []
@@ -106,7 +107,7 @@ class OtlpExporter(PeriodicExporter):
                 start = self._start_of((family.name, labels), value.count)
                 points.append(_histogram_point(attributes, start, now, value))
             else:
-                start = self._start_of((family.name, labels), value)  # It isn't sent for gauges.
+                start = self._start_of((family.name, labels), value)  # Unused for gauges.
                 points.append(otel.NumberDataPoint(attributes, start, now, value))
         data: otel.DataT
         if family.kind == "gauge":
@@ -119,7 +120,10 @@ class OtlpExporter(PeriodicExporter):
         return otel.Metric(family.name, family.help, unit, data)
 
     def _start_of(self, key: Key, total: float) -> int:
-        """Return a series' start time in nanoseconds. A reset moves it to the previous export."""
+        """Return a series' start time in nanoseconds.
+
+        If the series has been reset, its start time advances to the time of the previous export.
+        """
         start, before = self._series.get(key, (START_TIME_NS, 0.0))
         if total < before:
             start = self._sent_at

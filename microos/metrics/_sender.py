@@ -29,7 +29,7 @@ class PeriodicExporter:
         raise NotImplementedError
 
     def _skip(self, families: list[MetricFamily]) -> None:
-        """Exclude these values from a forked child's exports, since the parent sends them."""
+        """Exclude values recorded before a fork from the child's exports. The parent sends them."""
         raise NotImplementedError
 
     def __enter__(self) -> Self:

@@ -53,7 +53,7 @@ _UNSAFE = {
 
 
 class StatsdEncoder:
-    """Encodes metrics for one daemon, tracking what it has received in order to send deltas."""
+    """Encodes metrics for one StatsD daemon, tracking the last sent values to compute deltas."""
 
     def __init__(self, dialect: StatsdDialect, prefix: str) -> None:
         self._dialect = dialect
@@ -66,7 +66,7 @@ class StatsdEncoder:
         self._new_histograms: dict[Key, dict[int, int]] = {}
 
     def mark_sent(self) -> None:
-        """Mark the last `lines` as delivered, so that their deltas aren't sent again."""
+        """Mark the output of the last `lines` call as sent, so that its deltas aren't repeated."""
         self._counters, self._histograms = self._new_counters, self._new_histograms
 
     def lines(self, families: Iterable[MetricFamily]) -> Iterator[str]:
@@ -83,7 +83,8 @@ class StatsdEncoder:
                     yield from self._counter(key, name, tags, sample.value)
                 else:
                     if sample.value < 0.0 and self._dialect != "dogstatsd":
-                        yield f"{name}:0|g{tags}"  # A negative value would be read as a decrement.
+                        # StatsD reads a negative value as a decrement, so reset the gauge first.
+                        yield f"{name}:0|g{tags}"
                     yield f"{name}:{_format_number(sample.value)}|g{tags}"
 
     def _name_of(self, family: MetricFamily, labels: tuple[str, ...]) -> tuple[str, str]:
@@ -205,7 +206,7 @@ class StatsdExporter(PeriodicExporter):
             connection.connect(target)
             for packet in packets(self._encoder.lines(families)):
                 connection.send(packet)
-            # This detects an ICMP error, which means that nothing is listening on the port.
+            # Check for an ICMP error, which indicates that nothing is listening on the port.
             error_code = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if error_code:
                 raise OSError(error_code, os.strerror(error_code))

@@ -3,8 +3,8 @@
     Report from each node ─▶ ClusterTraffic ─▶ CallSeries per service, endpoint or pair of them
       30 points                                  30 points, with rate, errors and quantiles
 
-Nodes send their points still encoded. The CLI and the HTTP application decode and aggregate them in
-their own thread, which keeps that work off the node's event loop.
+Nodes send their data points without decoding them. The CLI and the HTTP application decode and
+aggregate them in their own thread, which keeps that work off the node's event loop.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ POINTS = 30
 """The number of data points per period."""
 
 PERIODS = (300, 900, 3600, 21600, 86400)
-"""The supported time windows, in seconds. Their points range from 10 s to 48 min in length."""
+"""The supported time windows, in seconds. Their resolutions range from 10 s to 48 min."""
 
 K = TypeVar("K", bound=Hashable)
 
@@ -95,7 +95,7 @@ class NodeTraffic(msgspec.Struct, frozen=True):
     running: dict[str, int]
     """The number of handlers currently running, keyed by service name."""
     points: list[tuple[int, bytes]]
-    """Pairs of Unix start time and encoded data point. The newest may cover shorter intervals."""
+    """(Unix start time, encoded data point) pairs. Recent points may cover shorter intervals."""
 
 
 class TrafficHistory(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ class TrafficHistory(msgspec.Struct, frozen=True):
     time: float
     """When the reports were collected, as Unix time on the requesting node's clock."""
     clock: float
-    """The same instant on that node's monotonic clock, for comparison with a member's `since`."""
+    """The same instant on the requesting node's monotonic clock, as used by `member.since`."""
     nodes: dict[str, NodeTraffic]
     """Each node's report, keyed by node name."""
     missing: tuple[str, ...]
@@ -121,7 +121,7 @@ class CallSeries:
     """A time series of call statistics.
 
     Args:
-        seconds: The length of each point, in seconds.
+        seconds: The interval that each data point covers, in seconds.
     """
 
     def __init__(self, seconds: list[float]) -> None:
@@ -195,8 +195,9 @@ class ClusterTraffic:
         """Group the calls by a key, and return one series per group.
 
         Args:
-            key: Maps a node name, and a kind and name as in `HistoryPoint.calls`, to a group. Calls
-                for which it returns None are skipped.
+            key: A function that takes a node name, a call kind and a call name (see
+                `HistoryPoint.calls`) and returns the group key. Calls for which it returns None are
+                skipped.
         """
         found: dict[K, CallSeries] = {}
         for node, position, kind, name, calls in self._all():

@@ -8,7 +8,8 @@
 | returns a string | `warning` |
 | raises or times out | `critical`, or `warning` if it was declared with `critical=False` |
 
-`Service.check` declares them, and `_cluster/membership/health.py` announces service health.
+Checks are declared with `Service.check`. `_cluster/membership/health.py` gossips the resulting
+service health to the other nodes.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ MESSAGE_MAX = 500
 """A check's message is truncated to this many characters."""
 
 JITTER = (0.9, 1.1)
-"""Keeps the instances of a service from checking a shared dependency at the same moment."""
+"""Jitter for the check interval, so that instances don't probe a shared dependency in lockstep."""
 
 
 class HealthCheck(msgspec.Struct, frozen=True):
@@ -67,7 +68,7 @@ class CheckResult(msgspec.Struct, frozen=True):
     node: str
     """The name of the node that ran the check."""
     state: Literal["unknown", "passing", "warning", "critical"] = "unknown"
-    """The state of the check, which is `unknown` until it has a first result."""
+    """The state of the check, which is `unknown` until its first result is available."""
     note: str = ""
     """The string that the check returned, or its error message, up to 500 characters."""
     time: float = 0.0
@@ -108,7 +109,7 @@ class CheckRunner:
         self.add(checks)
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
-        """Schedule more checks. If the node hasn't started yet, they start when it does."""
+        """Schedule additional checks, deferring their first run until the node has started."""
         tasks = self._kernel.tasks
         start = tasks.spawn if tasks.has_started else tasks.on_start
         for each in checks:
@@ -166,8 +167,8 @@ class _RunningCheck:
     async def _run_once(self) -> None:
         """Run the check once, and record its result or a timeout.
 
-        A thread can't be cancelled, so after a timeout this still waits for it to finish. Runs of
-        the same check therefore never overlap.
+        Synchronous checks run in a thread and can't be cancelled, so this method waits for them to
+        finish even after a timeout. Runs of the same check therefore never overlap.
         """
         started, time = self._clock.now(), self._clock.wall()
         scope, is_recorded = trio.CancelScope(), False

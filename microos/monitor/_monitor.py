@@ -1,7 +1,8 @@
 """Implements `node.monitor`: the health of services and nodes, and their resource usage.
 
-Service and node health is read locally from what members announce by gossip. Check results and
-statistics stay on the node that produced them, so those methods query every node.
+Service and node health is disseminated by gossip, so it can be read locally. Check results and
+statistics are stored only on the node that produced them, so reading them requires a query to every
+node.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ DROPPED = (CANCELLED, "UncertainError")
 
 
 GRACE_PERIODS = 10
-"""Extra probe periods to allow for other probes and for packet loss."""
+"""Extra probe periods to wait before reporting a broken link, to tolerate packet loss."""
 
 
 class ClusterChecks(msgspec.Struct, frozen=True):
@@ -78,7 +79,7 @@ class ServiceHealth(msgspec.Struct, frozen=True):
     service: str
     """The service name."""
     health: Health
-    """The health of its least healthy instance."""
+    """The health of the service's least healthy instance."""
     passing: int
     """The number of instances whose health is `passing`."""
     warning: int
@@ -130,7 +131,7 @@ class HandlerUsage(msgspec.Struct, frozen=True):
     errors: int
     """The number of calls whose handler raised an exception."""
     dropped: int
-    """The number of calls whose caller never got a result, for example after a timeout."""
+    """The number of calls whose caller never received a result, for example after a timeout."""
     mean: float
     """The mean duration, in seconds."""
     deviation: float
@@ -177,7 +178,7 @@ class ResourceUsage(msgspec.Struct, frozen=True):
     reason: str = ""
     """Why the node isn't ready, or an empty string if it is."""
     unheard: tuple[str, ...] = ()
-    """The names of members that other nodes can reach, but from which this one receives nothing."""
+    """The names of members that this node can't communicate with, although other nodes can."""
 
 
 class ClusterUsage(msgspec.Struct, frozen=True):
@@ -196,7 +197,7 @@ class ClusterUsage(msgspec.Struct, frozen=True):
 
 
 class Denial(AccessDenied, frozen=True):
-    """A kind of request that nodes have denied, or would deny if the policy were enforced.
+    """A group of identical requests that were denied, or would be if the policy were enforced.
 
     Example:
         >>> for denial in (await node.monitor.denials()).denials:
@@ -204,9 +205,9 @@ class Denial(AccessDenied, frozen=True):
     """
 
     count: int
-    """How many times it has occurred since the reporting nodes started."""
+    """The number of such requests since the reporting nodes started."""
     last: float
-    """When it last occurred, as Unix time."""
+    """The Unix time of the most recent such request."""
 
 
 class ClusterDenials(msgspec.Struct, frozen=True):
@@ -235,7 +236,7 @@ class Readiness(msgspec.Struct, frozen=True):
 class Monitor(Handle):
     """Health and resource monitoring for the cluster, available as `node.monitor`.
 
-    Don't instantiate this class; each node creates its own. The coroutine methods only read, so
+    Don't instantiate this class; each node creates its own. The coroutine methods are read-only, so
     they are safe to cancel.
 
     Example:
@@ -290,8 +291,8 @@ class Monitor(Handle):
 
         Args:
             service: Only return the checks of this service. By default, all are returned.
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
 
         Raises:
             ValueError: If no node hosts `service`.
@@ -313,8 +314,8 @@ class Monitor(Handle):
         """Return the resource usage and handler statistics of all nodes.
 
         Args:
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
         """
         responses, missing = await call_all(self._kernel, USAGE, b"", ResourceUsage, timeout)
         nodes = [msgspec.structs.replace(responses[name], node=name) for name in sorted(responses)]
@@ -324,8 +325,8 @@ class Monitor(Handle):
         """Return the requests that nodes have denied, or would deny if the policy were enforced.
 
         Args:
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
         """
         responses, missing = await call_all(
             self._kernel, DENIALS, b"", list[tuple[AccessDenied, tuple[int, float]]], timeout
@@ -345,14 +346,14 @@ class Monitor(Handle):
     def _readiness(self) -> Readiness:
         """Return whether this node should receive traffic, along with its check results.
 
-        A node is ready once it holds its data (`Node.wait_ready`), unless a check is critical or
-        the node is stopping. This performs no I/O.
+        A node is ready once it has synced its data (see `Node.wait_ready`), unless a health check
+        is critical or the node is shutting down. This method performs no I/O.
         """
         phase, checks = self._kernel.members.health.phase, self._checks.results()
         failed = (
             f"health check {result.service}.{result.name} is failing: {result.note}"
             for result in checks
-            # If this node can't reach a database, its queries go through another node.
+            # Ignore database checks, since queries can be routed through another node.
             if result.state == "critical" and not result.service.startswith("db.")
         )
         if phase == "starting":
@@ -389,8 +390,9 @@ class Monitor(Handle):
     def _unheard(self) -> tuple[str, ...]:
         """Return the names of the members whose link to this node is broken in either direction.
 
-        Every probe is an exchange in both directions, and a member probes the others round-robin in
-        every third probe period.
+        A successful probe requires both directions to work. Each member probes the next peer in
+        round-robin order every third probe period, which bounds how long a healthy link can be
+        silent.
         """
         kernel = self._kernel
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()

@@ -1,4 +1,4 @@
-"""Publishes changes in the cluster as durable events, each of them once.
+"""Publishes cluster changes to the event log as durable, deduplicated events.
 
 | topic | value | key |
 |---|---|---|
@@ -21,7 +21,7 @@ them:
                                ─▶ on the others: discarded after a minute
 
 A new leader therefore republishes the events of the last minute. That is harmless because their IDs
-are the same on all nodes, and the log deduplicates events by ID.
+are the same on all nodes, and the event log deduplicates events by ID.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
 
 START_DELAY = 1.0
-"""Seconds to hold back events after joining, while the node has more important work to do."""
+"""Seconds to delay publishing after the node joins, so that it doesn't compete with startup."""
 
 BATCH_WINDOW = 0.1
 """Events that occur within this many seconds are batched. Otherwise, every config change would cost
@@ -56,8 +56,10 @@ a second write to the Raft log.
 """
 
 BATCH_SIZE = 50
-"""The maximum number of events per batch. An application may change the config thousands of times
-per second, and publishing the events must not slow it down.
+"""The maximum number of events per batch.
+
+An application may change the config thousands of times per second, and this limit prevents the
+resulting events from slowing those writes down.
 """
 
 QUEUE_TTL = 60.0
@@ -71,7 +73,7 @@ class _PlatformEvent(msgspec.Struct, frozen=True):
     observed_at: float
     """When the event was observed, on the node's monotonic clock."""
     is_own: bool
-    """Whether only this node publishes it."""
+    """True if this node publishes the event, and false if the leader does."""
     topic: str
     key: str
     id: str
@@ -113,7 +115,8 @@ class PlatformEvents:
         """Queue an event for publishing.
 
         Args:
-            id: An ID that all nodes agree on, or an empty string if only this node publishes it.
+            id: A deterministic event ID that is identical on all nodes, or an empty string if only
+                this node publishes the event.
         """
         if len(self._queue) >= QUEUE_MAX:
             self._queue.popleft()
@@ -211,7 +214,7 @@ class PlatformEvents:
                 continue
             if node_id == self._kernel.node_id:
                 self._services_changed(member)
-            # After a restart, the node announces itself.
+            # A restarted node publishes its own events, so only compare within one boot ID.
             elif old is not None and old.boot == member.boot:
                 was_here, is_here = (
                     old.state <= MemberState.SUSPECT,
@@ -230,7 +233,7 @@ class PlatformEvents:
     def _add_member_events(
         self, member: GossipMember, kind: str, kind_of_services: str, id: str
     ) -> None:
-        """Queue the events for a member and its services disappearing or returning."""
+        """Queue the member and service events for a node that has left, died or rejoined."""
         self._add(f"member.{kind}", member.name, _member_fields(member), id)
         for service in services_of(member):
             value = {"service": service, "node": member.name}
@@ -264,7 +267,8 @@ class PlatformEvents:
             self._add_from_log("lock.lost", event.name, value, event.token)
 
     def _add_from_log(self, topic: str, key: str, value: dict[str, Any], id: int) -> None:
-        # A starting node replays old entries, whose events an earlier leader has published.
+        # During startup the node replays old Raft log entries, whose events were already published
+        # by an earlier leader.
         if self._ready.is_set():
             self._add(topic, key, value, f"{id:x}")
 

@@ -27,7 +27,7 @@ TIMEOUT = 10.0
 """The timeout for each export request, in seconds."""
 
 ATTEMPTS_MAX = 5
-"""Attempts per trace. They are limited because a server may reject a trace permanently."""
+"""The maximum number of export attempts per trace, since a server may reject one permanently."""
 
 ZIPKIN_KINDS = {
     "call": "CLIENT",
@@ -84,7 +84,7 @@ class ExportFailed(msgspec.Struct, frozen=True):
 
 
 def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:
-    """Start a sender for one server. It reports `ExportFailed` from its own thread."""
+    """Start a background exporter for one server. `observe` is called from the exporter thread."""
     return BackgroundSender(
         "microos-trace",
         send,

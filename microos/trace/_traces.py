@@ -2,9 +2,9 @@
 
     spans in memory ── retained trace IDs ─▶ first replica owner ── queries all nodes ─▶ KV store
 
-Every node buffers its most recent spans in memory, so `read` can find any trace for a while.
-Failed, slow and sampled traces are also stored for an hour. Only the first replica owner of the
-trace's key collects its spans, so that each trace is stored and exported once.
+Every node buffers its most recent spans in memory, so `read` can find any recent trace. Failed,
+slow and sampled traces are also stored for an hour. Only the first replica owner of the trace's key
+collects its spans, so that each trace is stored and exported once.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     """The root span's error, if any. A request can succeed even though a child span failed."""
     services: tuple[str, ...] = ()
-    """The services involved. Unless the trace is stored, only the first two are known."""
+    """The services involved. For a trace that is only in memory, at most two are listed."""
     spans: int = 0
     """The number of spans, or 0 if the trace isn't stored."""
 
@@ -217,7 +217,7 @@ class Traces(Handle):
         self._seed = seed_of(BUCKET)
         self._recorder.node, self._recorder.service = name, service
         self._due: dict[str, float] = {}
-        """The traces that this node must store, and the time at which each is due."""
+        """Maps the IDs of traces that this node must store to the time at which to store them."""
         self._sent: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
         self._index: dict[str, TraceSummary] = {}
@@ -249,8 +249,8 @@ class Traces(Handle):
 
         Args:
             id: The trace ID, 32 lowercase hex digits, as found in log lines and search results.
-            timeout: Seconds to wait for the nodes, and again for the KV store. Slower nodes are
-                listed in `missing`. Defaults to 1.
+            timeout: The timeout in seconds, applied separately to querying the nodes and to reading
+                the KV store. Nodes that time out are listed in `missing`. Defaults to 1.
 
         Raises:
             ValueError: If `id` is malformed.
@@ -276,7 +276,7 @@ class Traces(Handle):
     ) -> TraceSearchResult:
         """Return the most recent matching traces, whether they are stored or only in memory.
 
-        The filters are combined, and each is disabled by default.
+        A trace must match all of the given filters.
 
         Args:
             service: Only return traces that involve this service.
@@ -287,14 +287,14 @@ class Traces(Handle):
             until: Only return traces that started at or before this Unix time. To page through
                 older results, pass the `time` of the last trace.
             limit: The maximum number of traces, from 1 to 200. Defaults to 10.
-            timeout: Seconds to wait for responses. Slower nodes are listed in `missing`. Defaults
-                to 1.
+            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
+                Defaults to 1.
 
         Raises:
             ValueError: If `limit` is out of range.
         """
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
-            raise ValueError(f"limit must be 1 to {limits.TRACE_RESULTS_MAX}, got {limit}")
+            raise ValueError(f"limit must be between 1 and {limits.TRACE_RESULTS_MAX}, got {limit}")
         query = TraceQuery(service, text, failed, slower, since, until, limit)
         responses, missing = await call_all(
             self._kernel, SEARCH, encode(query), list[TraceSummary], timeout
@@ -314,7 +314,8 @@ class Traces(Handle):
 
         Args:
             id: The trace ID, 32 lowercase hex digits.
-            timeout: Seconds to wait for the nodes, and again for the KV store. Defaults to 5.
+            timeout: The timeout in seconds, applied separately to contacting the nodes and to
+                deleting from the KV store. Defaults to 5.
 
         Raises:
             ValueError: If `id` is malformed.
@@ -366,13 +367,13 @@ class Traces(Handle):
     # Storing.
 
     async def _run(self) -> None:
-        # Put this task's spans into a trace that never ends. Otherwise, a failure to store a trace
-        # would produce yet another trace to store.
+        # Run this task inside an internal span that never ends. Otherwise, a failure to store a
+        # trace would itself be traced, producing yet another trace to store.
         with self._recorder.span(INTERNAL, BUCKET)._as_current():
             await self._store_retained()
 
     async def _store_retained(self) -> None:
-        """Every second, send retained traces to their owners and store the ones that are due."""
+        """Once a second, forward retained traces to their replica owners and store due traces."""
         has_index = False
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -406,19 +407,19 @@ class Traces(Handle):
         return list(by_owner.items())
 
     def _send_to_owners(self) -> None:
-        """Ask the owner of each retained trace to store it."""
+        """Send each retained trace to its first replica owner, which will store it."""
         deadline = self._clock.now() + TIMEOUT
         for node_id, traces in self._take_retained():
             done = partial(self._on_sent, traces)
             self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
 
     def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
-        # Requeue the traces, so that the next owner gets them.
+        # On failure, requeue the traces so that they are resent to the first live replica owner.
         if isinstance(outcome, MicroosError):
             self._recorder.retained.update(traces)
 
     async def _leave(self) -> None:
-        """Send the remaining retained traces to their owners before the node leaves."""
+        """Forward any remaining retained traces to their replica owners before the node leaves."""
         with self._kernel.quorum_probe.until_cluster_gone():
             for node_id, traces in self._take_retained():
                 with suppress(MicroosError):
@@ -435,7 +436,7 @@ class Traces(Handle):
         return b""
 
     async def _backfill_index(self) -> None:
-        """Rebuild the search index from the other nodes, since it doesn't survive a restart."""
+        """Rebuild the in-memory search index after a restart by querying the other nodes."""
         query = encode(TraceQuery("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
         responses, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
         for trace in sorted(
@@ -469,7 +470,7 @@ class Traces(Handle):
                     exporter.put([span for span in merged if span.id not in known])
 
     def _schedule_retry(self, id: str, spans: list[Span]) -> None:
-        """Schedule a retry for a trace whose replicas are unavailable, unless it is too old."""
+        """Schedule another attempt to store a trace, or drop it if `RETRY_WINDOW` has elapsed."""
         newest = max((span.time for span in spans), default=0.0)
         if self._clock.wall() > newest + RETRY_WINDOW:
             self._kernel.runtime.counters["traces.lost"] += 1

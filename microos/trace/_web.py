@@ -40,8 +40,9 @@ def hide_from_server(
 ) -> tuple[Receive, Send]:
     """Wrap the callables of an ASGI server so that `variable` is None while they transfer a body.
 
-    That is where a server resumes reading from the socket or starts a pipelined request, and
-    asyncio gives the connection's next request a copy of the context in which it did so.
+    ASGI servers may resume reading from the socket or start a pipelined request from inside these
+    callables. asyncio would then copy the current context, leaking `variable` into the connection's
+    next request.
     """
 
     async def hidden(function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
@@ -52,7 +53,8 @@ def hide_from_server(
             variable.reset(token)
 
     def send_hidden(message: Any) -> Awaitable[None]:
-        # Servers write their access log here, and its lines should name the request's trace.
+        # Don't hide the variable for `http.response.start`: servers write their access log during
+        # that call, and the line should include the request's trace ID.
         return send(message) if message["type"] == "http.response.start" else hidden(send, message)
 
     return partial(hidden, receive), send_hidden

@@ -259,7 +259,7 @@ async def test_a_command_that_waits_to_lead_prints_why() -> None:
 
     cluster, leader = printed.decode().splitlines()
     assert cluster == "waiting for the cluster: no majority"
-    assert leader.startswith("waiting: a has led since 19")
+    assert leader.startswith("waiting: a has been the leader since 19")
     assert leader.endswith("; 2 others waiting")
 
 

@@ -176,7 +176,7 @@ def test_route_splits_calls_and_explains_the_router(microos: Run) -> None:
     wrong = microos("route", "orders", "1.1=110%")
 
     assert json.loads(changed.stdout) == [{"service": "orders", "version": "1.1", "share": "10%"}]
-    assert changed.stderr == "orders has no instance of version 1.1 yet; it has 1.0\n"
+    assert changed.stderr == "orders has no instance of version 1.1 yet; available: 1.0\n"
     assert (listed.returncode, "orders" in listed.stdout) == (0, False)
     assert [(row["node"], row["version"]) for row in explained] == [("shop", "1.0")]
     assert cleared == []

@@ -72,7 +72,7 @@ def test_invalid_declarations_are_reported() -> None:
         Gauge("or-ders", "Orders placed.", registry=registry)
     with pytest.raises(ValueError, match=r"use \['shop'\]"):
         Gauge("open", "Orders.", "shop", registry=registry)
-    with pytest.raises(ValueError, match="only counters may end with _total"):
+    with pytest.raises(ValueError, match="only counter names may end with _total"):
         Gauge("open_total", "Orders.", registry=registry)
     with pytest.raises(ValueError, match="contain a duplicate or `le`"):
         Histogram("took", "Time.", ["le"], registry=registry)

@@ -220,7 +220,7 @@ def test_search_selects_and_returns_the_newest_first() -> None:
         second = (await cluster[2].trace.search(text="wait", limit=2)).traces[1]
         assert await took(until=second.time) == [0.3, 2.0, 0.1]
         assert await took(since=second.time) == [0.4, 0.3]
-        with pytest.raises(ValueError, match="limit must be 1 to 200, got 0"):
+        with pytest.raises(ValueError, match="limit must be between 1 and 200, got 0"):
             await cluster[2].trace.search(limit=0)
         with pytest.raises(ValueError, match="expected a trace ID of 32 hex digits"):
             await cluster[2].trace.read("12")

@@ -1,7 +1,7 @@
 """Operations on accounts and their access tokens.
 
 Anyone who can change accounts or signing keys could grant themselves every scope, so these
-operations require `admin`. The operations without a scope verify a credential themselves.
+operations require `admin`. Operations that declare no scope perform their own authentication.
 """
 
 from __future__ import annotations
@@ -207,9 +207,9 @@ async def recover(
 ) -> AccountSecret:
     """Regain admin access with the cluster secret.
 
-    Use this if the secrets of all administrators are lost. It gives the account NAME the `admin`
-    scope and a new secret, which it prints. The account is created if it doesn't exist. No token is
-    required.
+    Use this if the secrets of all administrators are lost. The command grants the `admin` scope to
+    the account NAME, resets its secret and prints the new one. The account is created if it doesn't
+    exist. No token is required.
 
     Example:
         microos account recover ann --secret-file secret
@@ -241,7 +241,8 @@ async def issue(
         export MICROOS_TOKEN="$(microos token issue ann)"
         microos token issue billing --scope orders:read --ttl 5m < secret
     """
-    # With an empty address, all local processes share one rate limit for failed logins.
+    # Passing an empty client address makes all local processes share one rate limit for failed
+    # logins.
     token = await node.auth.issue(
         name, secret, scopes=scopes, audience=audience, ttl=ttl, address=""
     )
@@ -271,7 +272,7 @@ async def show(node: Node, *, token: TokenText) -> TokenClaims:
     "token.revoke",
     scope="",
     mutates=True,
-    confirm="the token and the other tokens of its login will be revoked",
+    confirm="the token and all other tokens from the same login will be revoked",
     show="token revoked",
 )
 async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledged:
@@ -292,7 +293,7 @@ async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledge
 async def rotate(node: Node, *, timeout: float) -> Acknowledged:
     """Rotate the key that signs tokens.
 
-    Existing tokens stay valid until they expire. The key is also rotated automatically every 30
+    Existing tokens remain valid until they expire. The key is also rotated automatically every 30
     days.
     """
     await node.auth.rotate(timeout=timeout)

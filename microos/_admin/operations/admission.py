@@ -48,8 +48,8 @@ class BackupSecret(Struct):
 async def list_machines(node: Node) -> list[AdmittedMachine]:
     """List the admitted and revoked machines.
 
-    SERVICES lists the services that a machine may register. UNTIL is when its certificate expires
-    unless it is renewed first or, for a revoked machine, when it was revoked.
+    SERVICES lists the services that a machine may register. UNTIL is the expiry time of its current
+    certificate. For a revoked machine, UNTIL is the time of revocation.
     """
     return list(node.auth.cluster.machines())
 
@@ -95,8 +95,8 @@ async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRev
     """Permanently revoke a machine's access to the cluster.
 
     MEMBER is a node's name or ID. The machine can't rejoin, even with its data directory. All
-    members disconnect from it within two seconds and rotate the key that it knows. Unused join
-    tokens are invalidated too, because the machine may have created them.
+    members disconnect from it within two seconds and rotate the key that it had access to. Unused
+    join tokens are invalidated too, because the machine may have created them.
 
     Example:
         microos cluster revoke node-3f2a
@@ -109,9 +109,10 @@ async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRev
 async def rotate(node: Node, *, timeout: float) -> Acknowledged:
     """Rotate all cluster keys without downtime.
 
-    This covers the keys for traffic, certificates, stored secrets and backups. The traffic and
-    certificate keys are also rotated automatically every day. To restore later backups into another
-    cluster, you need the new secret from `microos cluster secret`.
+    This rotates the keys that protect network traffic, certificates, stored secrets and backups.
+    The traffic and certificate keys are also rotated automatically every day. To restore backups
+    taken after the rotation into another cluster, you need the new secret from `microos cluster
+    secret`.
     """
     await node.auth.cluster.rotate_keys(timeout=timeout)
     return Acknowledged()

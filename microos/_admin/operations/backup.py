@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 @operation(
     "backup",
     scope=ADMIN,
-    # A stale backup is for a cluster without a quorum, which can't issue a token. The client has
-    # already proved that it knows the cluster secret or runs the node.
+    # Stale backups need no token, because they are meant for a cluster that has lost its quorum and
+    # so can't issue one. The client has already authenticated, either with the cluster secret or as
+    # the user who runs the node.
     scope_for=lambda given: "" if given.get("stale") is True else ADMIN,
     mutates=False,
     binary=True,
@@ -32,13 +33,13 @@ async def backup(
 ) -> AsyncIterator[bytes]:
     """Back up the cluster's durable data to a file.
 
-    FILE receives a consistent snapshot of the config and its history, the accounts, the policy and
-    the durable buckets. It is encrypted if the cluster has a secret. Locks and in-memory buckets
-    aren't included.
+    The command writes a consistent snapshot of the config and its history, the accounts, the policy
+    and the durable buckets to FILE. The backup is encrypted if the cluster has a secret. Locks and
+    in-memory buckets aren't included.
 
     Args:
         events: Include durable events.
-        stale: Back up this node's replica, even if the cluster has no quorum.
+        stale: Back up this node's possibly stale replica, even if the cluster has no quorum.
 
     Example:
         microos backup /backups/monday
@@ -48,7 +49,8 @@ async def backup(
         yield data[start : start + limits.MIB]
 
 
-# The client uploads a backup in parts, so that the node buffers data only for authorized accounts.
+# The backup is uploaded in chunks, so that the node can authorize the client before it buffers much
+# data.
 @operation("restore", scope=ADMIN, confirm="the cluster's current data will be overwritten")
 async def restore(
     node: Node,
@@ -61,10 +63,10 @@ async def restore(
 
     This replaces the config, accounts, policy and durable buckets with those in FILE, and discards
     changes made while the command runs. Locks and in-memory buckets are unaffected, and fencing
-    tokens keep increasing.
+    tokens continue to increase monotonically.
 
-    If all machines were lost, first start a new cluster with the same secret and label, and restore
-    into that.
+    If all machines were lost, first start a new cluster with the same secret and label, then
+    restore the backup into it.
 
     Example:
         microos restore /backups/monday

@@ -1,4 +1,4 @@
-"""The operation through which HTTP clients call an endpoint.
+"""The admin operation that lets HTTP clients call RPC endpoints.
 
 Unlike `microos call`, it accepts arguments by name, collects a stream into one response, and
 continues the client's trace.
@@ -91,7 +91,7 @@ async def call(
 def _order_arguments(
     endpoint: str, given: Mapping[str, Any], parameters: Mapping[str, Any] | None
 ) -> list[Any]:
-    """Return named arguments in the order of the `parameters` schema, if this node has one."""
+    """Convert named arguments to positional ones, using the endpoint's `parameters` schema."""
     if parameters is None:
         if not given:
             return []
@@ -106,7 +106,7 @@ def _order_arguments(
     if problems:
         text = ", ".join(f"{name!r} {problem}" for name, problem in problems.items())
         raise RejectedError(
-            f"{endpoint} has the parameters {', '.join(names) or 'none'}, but {text}",
+            f"{endpoint} takes the parameters {', '.join(names) or 'none'}, but {text}",
             details=[{"path": name, "message": problem} for name, problem in problems.items()],
         )
     end = max((names.index(name) + 1 for name in given), default=0)
@@ -114,7 +114,7 @@ def _order_arguments(
 
 
 async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
-    """Return the items that a stream yields before its timeout, and whether it was exhausted."""
+    """Collect a stream's items until its timeout. Return them and whether the stream finished."""
     collected, size = [], 0
     async with stream as items:
         try:
@@ -131,7 +131,7 @@ async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
 
 
 def _name_argument(error: RejectedError, names: list[str]) -> None:
-    """Translate the position of an invalid argument, such as `$[0].id`, into its name."""
+    """Rewrite the path of an invalid argument, such as `$[0].id`, to use the parameter's name."""
     position = re.fullmatch(r"\$\[(\d+)\](.*)", str(error.facts.get("path", "")))
     if position is not None and int(position[1]) < len(names):
         path = names[int(position[1])] + position[2]

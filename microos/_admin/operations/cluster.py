@@ -39,13 +39,13 @@ class MemberStatus(Struct):
 
 
 class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
-    """A node's statistics, including its outgoing calls and its part of the KV store."""
+    """A node's statistics, including those of its outgoing calls and its local KV store."""
 
     readiness_probe: str
     calls: dict[str, int]
     endpoints: tuple[EndpointStatistics, ...]
     store: dict[str, int]
-    """Empty until the node has started."""
+    """Local KV store statistics. Empty until the node has started."""
 
 
 class NodeLeft(Struct):
@@ -66,9 +66,9 @@ class ConsoleAccess(Struct):
 async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list[MemberStatus]:
     """List the cluster's members and their states.
 
-    This is the view of the node that you connect to. SECONDS is the time since a member's state
-    last changed, and LAST_SEEN is the number of seconds since it was last heard from. A node that
-    restarted without its data directory is listed only once.
+    The list reflects the view of the node that you connect to. SECONDS is the time since a member's
+    state last changed, and LAST_SEEN is the number of seconds since it was last heard from. A node
+    that restarted without its data directory is listed only once.
 
     Args:
         all: Include nodes that have been replaced by a newer node with the same name.
@@ -114,7 +114,7 @@ async def status(node: Node) -> NodeStatus:
     `readiness_probe` is either "passing" or the reason why `/health/ready` fails, such as an
     unfinished data transfer.
 
-    `voters_may_fail` is the number of further voters that can fail before the cluster loses its
+    `voters_may_fail` is the number of additional voters that can fail before the cluster loses its
     quorum, which stops config changes and locks. `calls` and the endpoint table count this node's
     outgoing calls.
 
@@ -179,7 +179,7 @@ async def console(node: Node) -> ConsoleAccess:
     return ConsoleAccess(node._http_address, node.http_token)
 
 
-# This is a stream so that heartbeats keep the client waiting for as long as the handover takes.
+# This operation is a stream so that heartbeats prevent a client timeout during a long handover.
 @operation(
     "leave",
     scope="node:write",
@@ -191,12 +191,12 @@ async def console(node: Node) -> ConsoleAccess:
 async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     """Decommission a node, removing it from the cluster.
 
-    The node hands over its data and gives up its vote, and then its `microos-node` process exits.
-    Use this to scale in, one node at a time. To restart a node, send it SIGTERM instead, so that it
-    keeps its vote until `raft.dead_after`.
+    The node hands over its data and steps down as a voter, and then its `microos-node` process
+    exits. Use this to scale in, one node at a time. To restart a node, send it SIGTERM instead, so
+    that it remains a voter until `raft.dead_after` has elapsed.
 
-    The command waits for as long as the handover takes, and fails if the handover is incomplete. It
-    is rejected while the cluster needs the node for its quorum, or while the KV store is
+    The command waits for as long as the handover takes, and fails if the handover is incomplete.
+    The request is rejected if removing the node would break the quorum, or if the KV store is
     under-replicated.
 
     Example:
@@ -218,13 +218,13 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
 
 
 def _check_may_leave(node: Node) -> None:
-    """Reject a departure that would cost the cluster its quorum or the last replica of a key.
+    """Check that this node can leave without breaking the quorum or losing a key's last replica.
 
     Raises:
-        RejectedError: If the cluster can't spare the node yet.
+        RejectedError: If it isn't safe for the node to leave yet.
     """
     now = node.statistics()
-    # One of two voters can always leave, because the remaining voter is a majority by itself.
+    # In a two-voter cluster, either voter can leave, because the remaining one forms a majority.
     if now.name in now.voters and len(now.voters) > 2 and not now.voters_may_fail:
         raise RejectedError(
             f"node {now.name!r} cannot leave now: too many of the {len(now.voters)} voters are "

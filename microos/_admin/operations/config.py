@@ -61,7 +61,7 @@ class ConfigState(Struct):
 
 
 class ConfigVersionSummary(Struct):
-    """A version without its value, because the full history could be too large to send."""
+    """A config version's metadata. Values are omitted to keep history responses small."""
 
     name: str
     version: int
@@ -77,7 +77,7 @@ class ConfigWritten(Struct, omit_defaults=True):
     overridden_by: str = ""
     """The higher-priority layer that overrides the value on this node, if any."""
     errors: tuple[ConfigErrorDetail, ...] = ()
-    """The validation errors of a value that was forced although running services reject it."""
+    """The validation errors that running services reported, if the write was forced."""
     dry_run: bool = False
     """Whether the value was only validated. If so, `version` is the current version."""
     missing: tuple[str, ...] = ()
@@ -91,7 +91,7 @@ async def list_documents(node: Node) -> list[str]:
 
 
 # Secrets are never sent as plaintext, because the user who runs a node can connect to it without
-# the cluster secret. The command line decrypts them itself.
+# the cluster secret. Instead, the CLI decrypts them locally.
 @operation("config.get", scope="config:read", binary=True, show=value_only)
 async def get(
     node: Node,
@@ -108,7 +108,7 @@ async def get(
     PATH doesn't exist.
 
     Args:
-        latest: Make a linearizable read, which requires a quorum.
+        latest: Perform a linearizable read, which requires a quorum.
 
     Example:
         microos config get orders.limits --latest
@@ -186,8 +186,8 @@ async def set_value(
     """Set a config value.
 
     VALUE is JSON, so a string needs double quotes or --text. Pass `-` to read it from standard
-    input. Always do that for secrets, because other users of the machine can see command-line
-    arguments.
+    input. Always use standard input for secrets, because other users of the machine can see
+    command-line arguments.
 
     The value is first validated against the types that running services have declared for it. If
     any of them would reject it, nothing is changed unless you pass --force. Nodes that don't
@@ -198,8 +198,8 @@ async def set_value(
         reason: A description of the change, which is recorded in the history.
         secret: Encrypt the value with the cluster secret.
         dry_run: Validate the value without storing it.
-        force: Store the value even if running services would reject it. They keep using the last
-            valid value.
+        force: Store the value even if running services would reject it. Those services continue to
+            use the last valid value.
 
     Examples:
         microos config set orders '{"limits": {"per_minute": 100}}'
@@ -236,7 +236,7 @@ async def set_value(
             written.version = config.read(path, secrets="masked").version
         for source in config.sources(path):
             if source.layer in ("environment", "override") and source.value is not None:
-                written.overridden_by = source.layer  # The last layer wins.
+                written.overridden_by = source.layer  # Later layers take precedence.
     return written
 
 

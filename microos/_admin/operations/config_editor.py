@@ -1,4 +1,4 @@
-"""Operations for editors of config documents, such as the web console. They have no commands."""
+"""HTTP-only operations for config editors, such as the one in the web console."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class DocumentValidation(Struct):
 
 @view("config.documents", "GET /config", scope="config:read", resource="config.history", local=True)
 async def list_documents(node: Node) -> list[DocumentSummary]:
-    """List the documents with their versions and last changes."""
+    """List the config documents, with the current version and latest change of each."""
     last = {
         change.target: (milliseconds(change.time), f"{change.actor}@{change.node}".lstrip("@"))
         for change in reversed(node.config.audit(limit=1000))
@@ -84,7 +84,7 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
 
 @view("config.validate", "POST /config/{path}/validate", scope="config:read", resource="config.get")
 async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
-    """Check a value against the types that running applications declare, without saving it."""
+    """Validate a value against the types that running applications declare, without saving it."""
     from microos.config._value import ConfigErrorDetail
 
     try:

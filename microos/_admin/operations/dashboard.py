@@ -1,7 +1,7 @@
-"""Operations behind the web console's overview and charts. They have no commands.
+"""HTTP-only operations that provide the data for the web console's overview and charts.
 
-Times are Unix times in milliseconds, and rates are per second. Each `*_history` has 30 points over
-the requested `span`, and each chart has 60.
+Times are Unix times in milliseconds, and rates are per second. Each `*_history` field contains 30
+data points that cover the requested `span`, and each chart contains 60.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ EVENT_MESSAGES = {
     "service.disappeared": ("{service} deregistered from {node}", "#/services"),
     "service.health": ("Health of {service} on {node} changed to {health}", "#/services/{service}"),
 }
-"""The message and link of each event that `monitor/_platform_events.py` publishes."""
+"""The message and link templates for each event that `monitor/_platform_events.py` publishes."""
 
 WARNING_EVENTS = ("breaker.opened", "lock.lost", "member.died", "service.disappeared")
 
@@ -57,7 +57,7 @@ class NodeState(Struct):
 
 class ConsoleUser(Struct):
     account: str | None
-    """Null for the node's own token, which is read-only."""
+    """The account name, or null if the request uses the node's read-only token."""
     scopes: list[str]
 
 
@@ -79,7 +79,7 @@ class ClusterSummary(Struct):
 
 @view("view.cluster", "GET /cluster", scope="node:read", resource="status", local=True)
 async def summarize(node: Node) -> ClusterSummary:
-    """Return the cluster's name and members, and the account of the request."""
+    """Return the cluster's name and members, and the authenticated account."""
     from microos._telemetry.process_metrics import microos_version
 
     cluster, account = ClusterView(node), current_identity()
@@ -194,7 +194,7 @@ class Chart(Struct):
 
 
 class ChartAnnotation(Struct):
-    """A config change, which may explain a change in a chart."""
+    """A config change, marked on charts to help correlate it with changes in the metrics."""
 
     time: int
     label: str
@@ -248,9 +248,10 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
 
 @view("view.changes", "GET /changes", scope="node:read", resource="status", readers=64)
 async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[list[str]]:
-    """Stream the first path segments, such as `nodes`, whose responses have changed.
+    """Stream change notifications, so that clients know which API resources to refetch.
 
-    The first message is empty. Traffic changes continually, so it is reported every two seconds.
+    Each message lists the top-level path segments, such as `nodes`, whose data has changed. The
+    first message is empty. Traffic changes continually, so it is reported every two seconds.
     """
     previous = _dependencies(node, caller.clock.now())
     yield []
@@ -263,7 +264,7 @@ async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[li
 
 
 def _dependencies(node: Node, now: float) -> dict[str, Any]:
-    """Return the state on which the responses depend, by first path segment."""
+    """Map each top-level API path segment to the state that its responses depend on."""
     status = node.statistics()
     cluster = (
         status.leader,

@@ -1,4 +1,4 @@
-"""Operations on the records of the databases that nodes serve."""
+"""Operations for querying and modifying records in the databases that nodes serve."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ GROUPS["db"] = "Query and modify records in the cluster's databases."
 
 
 def _parse_condition(text: str) -> tuple[str, Any]:
-    """Parse FIELD=VALUE. A value that isn't JSON is taken as a string."""
+    """Parse FIELD=VALUE. If the value isn't valid JSON, it is treated as a string."""
     field, value = parse_label(text)
     try:
         return field, msgspec.json.decode(value)
@@ -190,7 +190,7 @@ async def put(
     VALUE is JSON. An application must already have created the table.
 
     Args:
-        ttl: Delete the record after this long. Default: never.
+        ttl: Delete the record after this duration. Default: never.
         if_version: Write only if the record has this version; 0 means that it must not exist.
 
     Example:
@@ -237,8 +237,8 @@ async def delete(
 async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
     """Release the name of a database that has been lost.
 
-    The cluster remembers which database a name refers to, and rejects any other. After this
-    command, nodes can serve a different database as DATABASE.
+    The cluster binds each name to one database, and rejects attempts to serve a different database
+    under the same name. This command removes the binding, so that DATABASE can be reused.
     """
     await node.db.deregister(database, timeout=timeout)
     return DatabaseDeregistered(database)

@@ -129,7 +129,7 @@ async def subscribe(
     command runs until it is interrupted.
 
     Args:
-        group: Join this consumer group, whose consumers share the messages between them.
+        group: Join this consumer group. Each message is delivered to only one of its consumers.
 
     Examples:
         microos subscribe order.placed
@@ -162,7 +162,7 @@ async def publish(
 
 
 def _make_encodable(event: Event[Any], caller: AdminCaller) -> Event[Any]:
-    """Replace a value with its JSON encoding if it has an integer too large for MessagePack."""
+    """Encode the event's value as JSON text if it contains an integer too large for MessagePack."""
     if caller.sends_json:
         return event
     try:
@@ -202,7 +202,8 @@ async def tail(
     The command runs until it is interrupted.
 
     Args:
-        since: Start with the events since this time, such as 10m (ago) or 2026-12-31T18:00.
+        since: First replay the events published since this time, such as 10m (ago) or
+            2026-12-31T18:00.
 
     Examples:
         microos event tail 'order.*'
@@ -277,7 +278,7 @@ async def groups(node: Node) -> list[GroupInfo]:
     """List the consumer groups and their lag.
 
     LAG is the number of events that a group has yet to handle, capped at 10000. FAILING is the
-    number of those whose handler has raised an exception and that will be retried.
+    number of events that are awaiting a retry because their handler raised an exception.
 
     Example:
         microos event groups
@@ -359,8 +360,8 @@ async def set_retention(
     Without options, the command prints the current policy.
 
     Args:
-        seconds: Delete events that are older than this.
-        size: Delete the oldest events when the total size exceeds this, such as 2GB.
+        seconds: Delete events that are older than this duration.
+        size: Delete the oldest events when the total size exceeds this limit, such as 2GB.
         quotas: Reject new events for TOPIC once it reaches SIZE; 0 removes the quota.
 
     Examples:

@@ -122,7 +122,8 @@ async def get(
     "0".
 
     Args:
-        one: Use consistency level ONE, which is faster than a quorum read but may be stale.
+        one: Use consistency level ONE, which is faster than a quorum read but may return a stale
+            value.
 
     Example:
         microos kv get carts ann
@@ -168,7 +169,7 @@ async def put(
     VALUE is JSON, so a string needs double quotes or --text.
 
     Args:
-        ttl: Delete the key after this long. Default: never.
+        ttl: Delete the key after this duration. Default: never.
         if_absent: Write only if the key doesn't exist.
         if_version: Write only if the key has this version; 0 means that it must not exist.
         one: Use consistency level ONE, which waits for a single replica instead of a quorum.
@@ -202,7 +203,7 @@ async def increment(
 ) -> KeyIncremented:
     """Atomically increment a counter and print its new value.
 
-    AMOUNT defaults to 1, and a missing key counts as 0. Put -- before a negative AMOUNT.
+    AMOUNT defaults to 1, and a missing key is treated as 0. Put -- before a negative AMOUNT.
 
     Args:
         ttl: Reset the counter's TTL to this duration. Default: keep the current TTL.
@@ -259,7 +260,7 @@ class StoreSummary(CallRates):
     unavailable: list[str]
     """The replica owners that are down."""
     entries: int
-    """Like the two memory fields, this describes only the responding node."""
+    """The number of entries on the responding node. The memory fields are also per node."""
     memory_bytes: int
     memory_limit_bytes: int
     buckets: list[BucketSummary]
@@ -293,7 +294,7 @@ class ReplicaState(Struct):
 class KeyPlacement(Struct):
     key: str
     slot: int | None
-    """Null in a durable bucket, whose replicas are the voters."""
+    """The key's slot, or null in a durable bucket, which is replicated to the Raft voters."""
     replicas: list[ReplicaState]
     """The replica set, with the primary first."""
 

@@ -40,8 +40,8 @@ async def hold(
     """Run a command while holding a distributed lock.
 
     COMMAND receives its fencing token in MICROOS_FENCING_TOKEN, and is terminated if the lock is
-    lost. The exit code is that of COMMAND. With --json, the lock's name and token are printed to
-    standard error.
+    lost. `microos lock` exits with COMMAND's exit code. With --json, the lock's name and token are
+    printed to standard error.
 
     Args:
         ttl: How long the lock remains held if its holder stops responding. Default: the node's
@@ -62,7 +62,8 @@ async def hold(
     else:
         lock = node.sync.lock(name, ttl=ttl, wait=wait, limit=limit, shared=shared)
     async with lock as lease:
-        # Leaving the block normally, rather than by cancellation, waits for the release.
+        # Handle cancellation by exiting the block normally, because only a normal exit waits until
+        # the lock has been released.
         caller.on_cancel = released = trio.Event()
         yield LockHeld(name, lease.token)
         await released.wait()

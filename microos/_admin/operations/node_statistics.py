@@ -26,18 +26,18 @@ class NodeDetail(Struct):
     address: str
     state: str
     since: int | None = None
-    """The Unix time at which it stopped being alive, in milliseconds."""
+    """When the node became suspect or dead, or was revoked, in Unix milliseconds."""
     zone: str = ""
     incarnation: int = 0
     services: list[str] = []
     raft_role: RaftRoleName | None = None
     slots: int = 0
     rights: str = ""
-    """What its certificate permits, if the cluster uses join tokens."""
+    """The permissions in the node's certificate, if the cluster uses join tokens."""
     cpu: float | None = None
-    """Its CPU usage as a fraction of one core, or null if it didn't respond."""
+    """The node's CPU usage as a fraction of one core, or null if it didn't respond."""
     version: str | None = None
-    """This and the next two fields come from the node's last report, and are null without one."""
+    """The node's microos version. Like the next two fields, it is null until the node reports."""
     memory_bytes: int | None = None
     uptime_s: float | None = None
 
@@ -105,7 +105,7 @@ class RaftMemberLag(Struct):
     node: str
     role: RaftRoleName
     lag: int | None
-    """The number of log entries that it has yet to apply, or null if it didn't respond."""
+    """The number of Raft log entries the node has yet to apply, or null if it didn't respond."""
 
 
 class RaftGroupLag(Struct):
@@ -119,7 +119,8 @@ async def raft_group(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
     """Return the voters and learners of the Raft group, with their replication lag."""
     cluster = await ClusterView.with_traffic(caller, span)
     status, reports = cluster.statistics, cluster.traffic.reports.nodes
-    # Reports are cached briefly, so they can only be compared with each other.
+    # Cached reports may be slightly stale, so measure lag against the most advanced report rather
+    # than against this node's current index.
     newest = max((report.applied for report in reports.values()), default=0)
     lags = {name: newest - report.applied for name, report in reports.items()}
     names = (*sorted(status.voters), *sorted(status.learners))

@@ -133,8 +133,9 @@ async def allow(
     Args:
         scope: Apply the rule only to accounts with this scope.
         anyone: Apply the rule to unauthenticated callers too.
-        source: Apply the rule only to requests from this service, which may contain `*`.
-        priority: The rule's priority; the highest matching rule applies.
+        source: Apply the rule only to requests from this service. The name may contain `*`
+            wildcards.
+        priority: The rule's priority; the matching rule with the highest priority wins.
 
     Examples:
         microos policy allow 'orders.*' --source web --anyone
@@ -165,8 +166,9 @@ async def deny(
     Args:
         scope: Apply the rule only to accounts with this scope.
         anyone: Apply the rule to unauthenticated callers too.
-        source: Apply the rule only to requests from this service, which may contain `*`.
-        priority: The rule's priority; the highest matching rule applies.
+        source: Apply the rule only to requests from this service. The name may contain `*`
+            wildcards.
+        priority: The rule's priority; the matching rule with the highest priority wins.
 
     Example:
         microos policy deny orders.delete --priority 10
@@ -211,7 +213,7 @@ async def set_mode(node: Node, mode: EnforcementMode, *, timeout: float) -> Poli
 def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
     text = f"{'allowed' if verdict['allowed'] else 'denied'}: {verdict['reason']}"
     is_call = "/" not in arguments["resource"] and not arguments["resource"].startswith(COMMAND)
-    # The node doesn't know which scopes the endpoints of other nodes declare.
+    # Endpoint scopes aren't advertised to other nodes, so the user has to supply the scope.
     if verdict["allowed"] and is_call and arguments["scope"] is None:
         text += "; if the endpoint declares a scope, pass it with --scope"
     yield text
@@ -247,7 +249,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 async def denials(node: Node, *, timeout: float) -> ClusterDenials:
     """List the requests that the policy denied or would deny.
 
-    Each node counts its denials since it started. LAST is the time of the most recent one.
+    Counts are reset when a node restarts. LAST is the time of the most recent denial.
     """
 
     def is_still_denied(denial: Denial) -> bool:
@@ -270,7 +272,7 @@ async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -
     """Show the audit log, newest first.
 
     The log records logins and changes to accounts, the policy and the config. ACTOR is the account
-    or service that was responsible.
+    or service that performed the action.
 
     Args:
         since: Show only records since this time, such as 10m (ago) or 2026-12-31T18:00.

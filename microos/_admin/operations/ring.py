@@ -1,4 +1,4 @@
-"""Operations that show how the KV store's data is placed, and force the removal of a dead node."""
+"""Operations for inspecting KV store data placement and forcibly removing dead nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class RingMemberStatus(Struct):
 
 
 class FormerOwner(Struct):
-    """A node that still owns slots but isn't a member of the latest epoch."""
+    """A node that still owns slots but isn't a ring member in the latest epoch."""
 
     name: str
     replicas: int
@@ -45,7 +45,7 @@ class RingStatus(Struct):
     members: list[RingMemberStatus]
     former: list[FormerOwner]
     slots: list[list[list[str]]] | UnsetType = UNSET
-    """Each slot's replica set, followed by its next replica set while the slot is being moved."""
+    """Each slot's current replica set, followed by its target replica set if it is being moved."""
 
 
 class OwnersRemoved(Struct):
@@ -71,13 +71,13 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
 async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """Show the ring's epoch, members and replication state.
 
-    `under_replicated` is the number of slots that may be missing a live replica. While it is 0, you
+    `under_replicated` is the number of slots that may be missing a live replica. When it is 0, you
     can stop any one node without losing data. `joint` is the number of slots that are moving to new
     owners.
 
     PRIMARIES is the number of slots for which a member is the primary, and REPLICAS is the total
-    number that it holds. Former owners that are still being replaced appear in a separate table,
-    where REMOVAL_REASON says why an owner can't return.
+    number of slots that it replicates. Former owners that are still being replaced appear in a
+    separate table, where REMOVAL_REASON shows why an owner was decommissioned.
 
     Args:
         slots: Also list the replica set of each of the 1024 slots.

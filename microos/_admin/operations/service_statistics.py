@@ -43,7 +43,7 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
     """Return the services and the calls between them."""
     cluster = await ClusterView.with_traffic(caller, span)
     traffic, entries = cluster.traffic, []
-    # The edges contribute callers that aren't services, and callees that have no instances.
+    # Also include callers that aren't services, and called services that have no instances.
     ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
     for name in dict.fromkeys([*cluster.services, *ends]):
         instances = len(cluster.services.get(name, ()))
@@ -83,7 +83,7 @@ def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
     instances, calls = cluster.services[name], cluster.traffic.of_service(name)
     split = cluster.node.routes.all().get(name, {})
     counts = Counter(instance.version for instance in instances)
-    # The instances of versions that the split doesn't name share the remaining calls.
+    # Versions without an explicit share split the remaining traffic by instance count.
     others = sum(count for version, count in counts.items() if version not in split)
     rest = 1.0 - sum(share for version, share in split.items() if version in counts)
     return ServiceTraffic(
@@ -108,11 +108,11 @@ class InstanceTraffic(CallRates):
 
 class EndpointTraffic(CallHistory):
     parameters: dict[str, Any]
-    """The JSON schema of the arguments by name."""
+    """The JSON schema of the arguments, as an object keyed by parameter name."""
     result: dict[str, Any]
     """The JSON schema of the result."""
     idempotent: bool | None = None
-    """Always null, because nodes don't advertise it."""
+    """Always null, because nodes don't advertise whether an endpoint is idempotent."""
 
 
 class ServiceDetail(ServiceTraffic):
@@ -170,7 +170,7 @@ async def describe(
 
 
 def signature_of(schema: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the JSON schemas of an endpoint's arguments, as an object by name, and its result."""
+    """Return the JSON schemas of an endpoint's named arguments and of its result."""
     arguments = schema.get("arguments", {})
     items = {item["title"]: item for item in arguments.get("prefixItems", ())}
     definitions = {"$defs": schema["$defs"]} if schema.get("$defs") else {}

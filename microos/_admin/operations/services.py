@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from microos.router._explain import RankedInstance
 
 EndpointSchemas = dict[str, Any]
-"""The JSON schemas that an application has declared, which have no fixed shape."""
+"""An endpoint's JSON schemas. Their structure depends on the application's types."""
 
 
 class ServiceSummary(Struct):
@@ -80,7 +80,7 @@ def _catalog(columns: str) -> Renderer:
         yield TextTable(rows, columns)
         if any(row["stale"] for row in rows):
             yield StderrNotice(
-                "warning: the node has lost contact with most members, so this may be stale"
+                "warning: the node has lost contact with most members, so this list may be stale"
             )
 
     return show
@@ -177,8 +177,8 @@ def _show_health(report: Any, _: Arguments) -> Output:
 async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
     """Show the health of services and their failing checks.
 
-    The table counts each service's instances by health. With SERVICE, only that service is shown.
-    With --json, the output includes the passing checks too.
+    The table shows how many instances of each service are in each health state. With SERVICE, only
+    that service is shown. With --json, the output includes the passing checks too.
 
     Examples:
         microos health
@@ -213,7 +213,7 @@ async def call(
     Args:
         idempotent: Declare the call idempotent, so that it is retried even if it may already have
             run.
-        on: Call only the instance on the node with this name or ID.
+        on: Send the call to the instance on the node with this name or ID.
         version: Call only instances with this version.
         labels: Call only instances with this label.
         fallback: With `any`, call another instance if none of the selected ones is available.
@@ -252,7 +252,7 @@ async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
 async def split(
     node: Node, service: ServiceName, shares: dict[str, float], *, timeout: float
 ) -> Acknowledged:
-    """Split a service's traffic between versions or labels. Empty shares remove the split."""
+    """Split a service's traffic by version or label. An empty mapping removes the split."""
     await node.routes.split(service, shares, timeout=timeout)
     return Acknowledged()
 
@@ -265,5 +265,5 @@ async def split(
     show=table("node version zone score reasons"),
 )
 async def explain(node: Node, endpoint: EndpointName) -> list[RankedInstance]:
-    """List an endpoint's instances in the router's order of preference, with the reasons."""
+    """List an endpoint's instances in the router's order of preference, and explain each rank."""
     return list(node.router.explain(endpoint))

@@ -51,7 +51,7 @@ class MetricDescription(Struct):
 
 
 class MetricTotal(Struct, kw_only=True):
-    """The sum of a metric over all nodes. Only a histogram has quantiles."""
+    """The sum of a metric across all nodes. Quantiles are only set for histograms."""
 
     name: str
     value: float
@@ -83,14 +83,14 @@ async def logs(
 ) -> LogQueryResult:
     """Print or follow the logs of all nodes.
 
-    Each process keeps its most recent log lines in memory, and this command merges them by time.
+    Each process buffers its most recent log lines in memory, and this command merges them by time.
     An application's own lines are included only if it has called `microos.log.setup()`.
 
     Args:
-        service: Show only the lines of nodes that run this service.
+        service: Show only lines from nodes that run this service.
         level: The minimum level to show.
         text: Show only lines that contain this string.
-        trace: Show only the lines of this trace. A unique prefix of the ID is enough.
+        trace: Show only lines logged within this trace. A unique prefix of the ID is enough.
         since: Show only lines since this time, such as 10m (ago) or 2026-12-31T18:00.
         limit: The number of most recent lines to show. Default: 100, or 1000 with --since.
 
@@ -114,7 +114,8 @@ async def logs(
         limit=limit,
         timeout=timeout / 2,
     )
-    # A line can outlive the spans of its trace, so a short ID is matched against the lines.
+    # Log lines can outlive their trace's spans, so resolve an abbreviated trace ID against the
+    # lines themselves.
     if trace:
         unique_id("trace", trace, (line.trace for line in page.lines))
     return page
@@ -173,7 +174,7 @@ async def set_level(
     The level also applies to the logger's descendants. The level `default` removes the override.
 
     Args:
-        seconds: Remove the override after this long. Default: never.
+        seconds: Remove the override after this duration. Default: never.
 
     Examples:
         microos log level shop.orders debug --for 5m
@@ -274,7 +275,7 @@ async def search_traces(
 
 def _show_trace(trace: Any, _: Arguments) -> Output:
     rows = trace["spans"]
-    # An error propagates through all callers, so it is shown only where it originated.
+    # An error propagates up through every caller, so only show it on the span where it originated.
     propagated = {row["span"].get("parent") for row in rows if row["span"].get("error")}
     width = max((len(row["span"]["node"]) for row in rows), default=0)
     for row in rows:
@@ -311,7 +312,7 @@ async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float
     """
     from microos.trace._tree import span_tree
 
-    if PREFIX.fullmatch(id):  # No known ID starts with it.
+    if PREFIX.fullmatch(id):  # The prefix didn't match any known trace ID.
         return TraceTree(id, [], ())
     trace = await node.trace.read(id, timeout=timeout / 2)
     return TraceTree(trace.id, span_tree(trace.spans), trace.missing)
